@@ -6,9 +6,9 @@
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``. That is in
 *ledger time*, which is no wall clock: it begins at 0, and moves in steps as a node reports how much time has passed
-(sessions.py). Those steps would end a silent session a step or two late. So the cluster's leader also measures each
-node's silence by its own clock, and proposes the command ``Lapse`` when the timeout is over. That can make a
-session absent or closed before its ``expires_ms``, which stays as it is. This is safe, because a node whose
+(sessions.py). By ledger time alone, a silent session would end a step or two late. So the cluster's leader also
+measures each node's silence by its own clock, and proposes the command ``Lapse`` when the timeout is over. That can
+make a session absent or closed before its ``expires_ms``, which stays as it is. This is safe, because a node whose
 heartbeats are not confirmed has stopped starting tasks by then (node/leader/silent_nodes.py).
 
 An absent holder gets no claims and owns no partitions of the task log. But its tasks may still run, for a time that
@@ -95,10 +95,11 @@ def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
 
 
 def close(state: LedgerState, holder: Holder, why: str) -> None:
-    """Closes a holder. Its open claims become suspects at once, whatever their grace. ``why``: it has signed off
-    ("left"), was silent ("lapsed"), or has registered anew ("replaced"). An absent holder that a person abandons
-    counts as "lapsed", and so does an absent remote worker that registers anew: that request gets no new lease, so
-    nothing replaces the old one (leases.py). "lapsed" and "replaced" differ only in what people are told."""
+    """Closes a holder. Its open claims become suspects at once, whatever their grace. ``why`` is "left" if it has
+    signed off, "lapsed" if it was silent, or "replaced" if it has registered anew. An absent holder that a person
+    abandons counts as "lapsed", and so does an absent remote worker that registers anew: that request gets no new
+    lease, so nothing replaces the old one (leases.py). "lapsed" and "replaced" differ only in what people are
+    told."""
     if state.absent.pop(holder.session, None) is None:
         _unlist(state, holder)
     closed = SessionClosed if isinstance(holder, Session) else LeaseClosed
@@ -107,11 +108,11 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
         suspect_claim(state, holder, ids, claim, why)
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
-    # The ledger keeps each version of the remote workers' list of handlers (a *code*), and this may have been the
-    # last worker with its code. Such a code is not simply dropped, because nodes must know the handlers of a queue
-    # even while it has no worker. It is forgotten only if one other code covers all its queues (those that its
-    # worker's access key allows), or while the ledger has more than 64 codes (raft/ledger/worker_codes.py). So the
-    # only code always stays.
+    # ``state.codes`` has each version of the remote workers' list of handlers (a *code*), and this may have been
+    # the last worker with its code. Such a code is not simply dropped, because nodes must know the handlers of a
+    # queue even while it has no worker. It is forgotten only if a single other code covers all its queues (those
+    # that its worker's access key allows), or while the ledger has more than 64 codes
+    # (raft/ledger/worker_codes.py). So with only one code, there is nothing to forget.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
         forget_codes(state)
 
@@ -119,7 +120,7 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
 def _unlist(state: LedgerState, holder: Holder) -> None:
     """Removes the holder from the tables of live sessions or leases.
 
-    Two more tables are only for live sessions. ``heard`` has the last ``Heartbeat`` command itself, which tells
+    A session is also removed from two more tables. ``heard`` has the last ``Heartbeat`` command itself, which tells
     other nodes, for example, which queues the node serves and which versions of the ledger it knows. ``clocks`` has
     the node's wall clock (ms) at that heartbeat, by which the leader notices a clock that has jumped."""
     if isinstance(holder, Session):

@@ -1,9 +1,9 @@
 """The people and programs that may use the cluster: each has a name, a role, and a digest of its secret key.
 
-The *ledger*, the cluster's replicated state, only keeps them. What a role may do, and how a key is proved, is
-decided by the nodes' HTTP API (node/http/server.py). Each node asks its own replica. So a key that was taken away
-is refused as soon as the node has applied that Raft entry, and people can still sign in while Raft has no majority
-of the nodes.
+The *ledger*, the cluster's replicated state, only keeps them. What a role may do, and how a caller proves that it
+has a key, is decided by the nodes' HTTP API (node/http/server.py). Each node asks its own replica. So a key that
+was taken away is refused as soon as the node has applied that Raft entry, and people can still sign in while Raft
+has no majority of the nodes.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ DIGEST_BYTES = 32  # of a key's hash; no node stores the key itself
 
 
 def put_access(state: LedgerState, command: PutAccess) -> Done:
-    """Adds or replaces the access of this name; an empty role removes it. The key holds until ``expires_ms`` (wall
-    clock; 0: for ever). ``by``: who makes the change."""
+    """Adds or replaces the access of this name; an empty role removes it. The key is valid until ``expires_ms``
+    (wall clock; 0: for ever). ``by``: who makes the change."""
     check_name("name", command.name)
     check_text("by", command.by)
     if not command.role:

@@ -7,20 +7,23 @@ order. An answer about many ids is a list of ``Span``s: each gives one outcome f
 
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is a
 node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
-gone silent is *absent* while its tasks may still run. A *suspect* is a task in doubt, and *testimony* is its
-holder's report on it. A task's *value* is the arguments that its handler's option ``per`` names, such as one
-customer. To start, the task needs a *permit* under that value's limits. Of *merged* tasks one runs, and *stands
-for* the others.
+gone silent is *absent* while its tasks may still run.
+
+A *suspect* is a task in doubt, and *testimony* is its holder's report on it. A task's *value* is the arguments that
+its handler's option ``per`` names, such as one customer. To start, the task needs a *permit* under that value's
+limits. Of *merged* tasks one runs, and *stands for* the others.
 
 A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`` is the ledger's own clock (*ledger
-time*), which only the command ``Advance`` moves. "Version N" says from which version of the ledger's rules on an
-outcome occurs.
+time*), which only the command ``Advance`` moves. "Version N" means that an outcome occurs only from version N of
+the ledger's rules on.
 
-A ``Hold`` keeps a task from starting while a person reschedules it. Only one reschedule at a time has the task's
-*turn*, which is a number, and expires. ``Admit`` asks for permits, and ``Revive`` lets a dead or cancelled task run
-again. ``Close`` gives up a dead letter for good. ``Enlist`` opens or renews a lease. With ``Lapse`` the leader
-reports a silent session, and with ``Abandon`` a person closes an absent holder, which puts its tasks in doubt. A
-command's *proposer* is its sender. A *read* asks what a claim would get, without a command.
+The command ``Hold`` keeps a task from starting while a person *reschedules* it (changes its due time). Only one
+reschedule at a time may work on a task. That right is its *turn*, which has a number, and expires.
+
+``Admit`` asks for permits, and ``Revive`` lets a dead or cancelled task run again. ``Close`` gives up a dead letter
+for good. ``Enlist`` opens or renews a lease. With ``Lapse`` the leader reports a silent session, and with
+``Abandon`` a person closes an absent holder, which puts its tasks in doubt. A command's *proposer* is its sender. A
+*read* asks what a claim would get, without a command.
 """
 
 from __future__ import annotations
@@ -36,25 +39,25 @@ class Outcome(IntEnum):
     GRANTED = 1
     """fence = the claim's fence; detail = the attempt to run, from 1. A session that asks again for its own open
     claim gets the same answer. A repeated claim for a lease gets HELD."""
-    EXECUTED = 2  # it, or the task that stood for it, was executed
+    EXECUTED = 2  # the task has succeeded or counts as done, or the task that stood for it has
     HELD = 3
     """The task is claimed; detail = the number of the session or lease that holds the claim, which may be absent.
     In two other cases detail = 0. To a ``Hold``: another reschedule of the task has the turn. To an ``Admit`` with
     a debounce (the newest task of a value stands for the older ones): a newer task would stand for this one, but
-    was cancelled while it runs, so this one must wait for its end."""
+    somebody has cancelled it while it runs. This task must wait until the newer one has ended."""
     SUSPECT = 4  # nobody knows whether its attempt took effect; fence = that of the attempt's claim
     CANCELLED = 5
     """The task was cancelled, has expired, or is a dead letter that was closed (given up for good). A ``Revive``
-    with ``reopens`` (it revives closed dead letters, too) also gets this for a dead letter that has ended later
-    than its proposer had seen. That task is not revived."""
+    with ``reopens`` (it revives closed dead letters, too) also gets this for a dead letter that has ended again
+    since the proposer looked at it. That task is not revived."""
     DEAD = 6  # it is a dead letter: it has failed, and gets no further attempt
     STALE = 7
-    """The task is at another attempt than the claim names; detail = the right one. Or the id was submitted more
-    than once, and belongs to a submit with other arguments or options (``Claim.fingerprints``); detail = 0. To a
-    ``Hold``: this reschedule has lost its turn."""
+    """The task is at another attempt than the claim names; detail = the task's attempt. Or the id was submitted
+    more than once, and the ledger lets only another of these submits run, which has other arguments or options
+    (``Claim.fingerprints``); detail = 0. To a ``Hold``: this reschedule has lost its turn."""
     EARLY = 8
-    """The task is not due. Or the entry with this claim has already granted the task and freed it again, so that a
-    second grant would have the same fence. detail = ms to wait."""
+    """The task is not due. Or earlier commands of the same entry have granted the task and made it wait again, so
+    that a second grant would have the same fence. detail = ms to wait."""
     UNALLOCATED = 9  # a range id that the command ``AllocateIds`` has not given out yet
     LAPSED = 10
     """To a Claim: nothing is granted, because the claiming session, or the lease for which it claims, is absent or
@@ -73,7 +76,7 @@ class Outcome(IntEnum):
     LIMITED = 15
     """A limit or the rule of ``per`` allows no more now, the task lacks a permit, or the node that claims does not
     know the latest change of the limits. detail = ms of ledger time to wait; 0: the ledger names no time."""
-    MERGED = 16  # it never runs, and ends when the task that stands for it does. Version 6
+    MERGED = 16  # the task never runs, and ends when the task that stands for it does. Version 6
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
@@ -95,15 +98,17 @@ class Joined(msgspec.Struct, frozen=True, array_like=True, tag="j"):
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag="h"):
     """To a heartbeat: the session is renewed, and live even if it was absent. To a ``Lapse``: nothing has changed,
-    because the session's expiry has moved meanwhile: by a renewal, or as ledger time caught up after an outage."""
+    because the session's expiry has moved meanwhile: by a renewal, or because the ledger has put off all expiries
+    after an outage."""
 
     now_ms: int
 
 
 class Gone(msgspec.Struct, frozen=True, array_like=True, tag="g"):
-    """The session or lease is closed or unknown. To ``Lapse`` it may also be absent, and to ``Abandon`` live. To
-    ``Enlist``: the worker's lease has ended, or the worker has registered anew since it sent this. ``session`` is
-    the number that the command has named; 0 if an ``Enlist`` has asked for a new lease."""
+    """The session or lease is closed or unknown. ``Lapse`` also gets this if the session is absent, and ``Abandon``
+    if the holder is live. To ``Enlist``: the worker's lease has ended, or the worker has registered anew since it
+    sent this. ``session`` is the number that the command has named; 0 if an ``Enlist`` has asked for a new
+    lease."""
 
     session: int
 
@@ -132,16 +137,17 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag="d"):
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     """A command about a schedule has changed nothing, because the proposer's view of it is outdated.
 
-    A schedule *fires* when it decides to submit its task for a certain time. A command to fire gets this answer if
-    the schedule has passed that time already, or was deleted, paused or changed meanwhile; from version 7 on, also
-    if its last time is not the one that the command names.
+    A schedule *fires* when it decides to submit its task for a certain time. It never fires for a time up to its
+    *last time*, which is usually that of its last firing. A command to fire gets this answer if its time is not
+    after the last time, or the schedule was deleted, paused or changed meanwhile. From version 7 on, the command
+    may also name the last time that it expects, and gets this answer if the schedule has another.
 
-    A leader's change to the schedules that the code declares gets it if the leader has not seen the last change to
-    any of them.
+    The leader keeps the schedules as the application's code declares them. Its commands for that get this answer if
+    it has not seen the latest change of the declared schedules.
 
-    After a jump of the wall clock, the leader may move a schedule's last time. That command gets it if the schedule
-    has changed or gone on meanwhile, or would go back to before its last firing while a fired task is still on its
-    way to the task log."""
+    After a jump of the wall clock, the leader may move a schedule's last time. That command gets this answer if the
+    schedule or its last time has changed meanwhile. It also does if the last time would move to before the last
+    firing, while a fired task is still on its way to the task log."""
 
 
 class Rejected(msgspec.Struct, frozen=True, array_like=True, tag="r"):

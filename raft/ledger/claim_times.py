@@ -19,7 +19,7 @@ from operator import itemgetter
 from typing import Final
 
 STEP_MS: Final = 20
-"""To save memory, a claim whose time is less than this after the last note's gets no note of its own: that note's
+"""To save memory, a claim gets no note of its own if it comes less than STEP_MS after the last note's time. That
 time is a close enough lower bound. A claim with an earlier time, as from a node with a slower clock, always gets
 one."""
 NOTES_MAX: Final = 8192

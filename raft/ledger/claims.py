@@ -10,10 +10,12 @@
 A *claim* is the right to run a task. A node asks for it in the name of its *session*, its registration in the
 *ledger* (the replicated record of tasks), and *settles* it with the result of the attempt. A *suspect* is a task of
 which nobody knows whether it took effect. Its handler's *check* (a function that looks for the effect), its policy
-for doubts or a person may resolve that. A task's *past* is what the ledger remembers of its earlier attempts. A
-variable ``value`` is an id's state in the ledger; None if the id is new, executed, or a number that was never given
-out (``state.unknown`` tells which). A task that was cancelled during its attempt becomes cancelled instead of
-waiting.
+for doubts or a person may resolve that. If a task was cancelled during its attempt, each arrow above that leads to
+"waiting" leads to "cancelled" instead.
+
+A task's *past* is what the ledger remembers of its earlier attempts. A variable ``value`` is an id's state in the
+ledger; None if the id is new, executed, or a number that was never given out (``state.unknown`` tells which).
+``state.parts`` splits ids into *parts*: neighbours in the command that have the same state.
 
 An answer is a list of *spans*, which ``put`` appends: (count of ids, outcome, fence, detail). The *detail* is the
 task's attempt for GRANTED and STALE (the command names another attempt), the holder for HELD (already claimed), and
@@ -121,15 +123,15 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Nodes always
         # claim such a program's tasks with a checksum (*fingerprint*, see ``_claim_parts``). So if the id of such a
         # task was claimed without one, a node concludes that another task had the id first. It skips the new task
-        # if both are alike, and else makes it a dead letter.
+        # if both are alike, and else marks it as dead.
         #
         # That conclusion is wrong for the claims of a *recovery*, which rebuilds a lost ledger, and claims all
-        # tasks without fingerprints. Only a recovery names ANY_REVISION. So note this claim's index and time: nodes
-        # draw the conclusion only from later claims.
+        # tasks without fingerprints. Only a recovery names ANY_REVISION. So note this claim's index and wall clock
+        # time: nodes draw the conclusion only from later claims.
         state.firsts.note_unknown(state.index, state.wall_ms)
     # A check of a suspect may find no record of its effect. That proves something only if the records are complete
-    # since the attempt, so note the claim's time. A recovery's claim stands for earlier attempts, so it notes 0
-    # (unknown), and the time of the submit counts instead.
+    # since the attempt, so note the claim's time. A recovery claims tasks whose attempts began earlier, so it notes
+    # 0 (unknown). The records must then be complete since the task's submit.
     state.claim_times.note(state.index, 0 if command.revision == ANY_REVISION else state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
@@ -139,10 +141,10 @@ def claim(state: LedgerState, command: Claim) -> Answered:
 
 
 def _claim_limited(state: LedgerState, command: Claim, spans: list[Span]) -> None:
-    """Claims under limits. Sessions that were refused wait in one queue, sorted by their tasks' priority and age
-    (``sort_key``). What waits there is a ``Waiter``: one pool of workers (``lane``) of a session. Its
-    ``LimitTicket`` is its place in the queue. To keep that place, the session must claim again within
-    ``budget.wait_ms`` plus TICKET_MS."""
+    """Claims under limits. A ``Waiter`` is one pool of workers (``lane``) of a session. Refused waiters stand in
+    one queue, the lowest ``sort_key`` first: ``since_ms`` combines their tasks' priority and age, and ``rank``
+    breaks ties. A ``LimitTicket`` is a waiter's place in the queue. To keep that place, the session must claim
+    again within ``budget.wait_ms`` plus TICKET_MS."""
     limits = state.limits
     if any(scope not in limits.by_scope for scope in command.scopes):
         reject("scopes must have a limit each")
@@ -300,7 +302,8 @@ def _claimable(state: LedgerState, command: Claim, value: TaskValue) -> tuple[Ou
 
 def extend(state: LedgerState, command: Extend) -> Answered:
     """A program outside of the cluster has fetched these claimed tasks from a node, and that node has given it more
-    time. The ledger notes the time, because the program runs on if the node is lost."""
+    time (``command.ms`` from now on). The ledger notes the time, because the program runs on if the node is
+    lost."""
     state.check_ids("ids", command.ids)
     check_number("ms", command.ms, 1, state.settings.retry_delay_ms_max)
     spans: list[Span] = []
@@ -411,8 +414,8 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         why="doubt",
         since_ms=state.now_ms,
         # A holder's *incarnation* is a number that grows each time that it registers anew, as after a restart. Each
-        # incarnation may testify once, and this DOUBT counts as the present one's testimony. A later one may learn
-        # more from what the workers have left on disk.
+        # incarnation may testify once, and this DOUBT counts as the testimony of the present incarnation. A later
+        # incarnation may learn more from what the workers have left on disk.
         testified=(session.incarnation,),
     )
     state.move(ids, count, claim, suspect)
@@ -462,7 +465,8 @@ def _settle_late(
 
 
 def _repeated(settlement: Settlement, value: TaskValue) -> bool:
-    """Whether this settlement is a repeat: the same one, under the same fence, gave the id its present value."""
+    """Whether this settlement is a repeat: the id's present state is what such a settlement causes. The caller has
+    compared the fences."""
     if isinstance(value, Dead):
         return settlement.result is Result.DEAD
     if isinstance(value, Waiting):

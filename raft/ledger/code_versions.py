@@ -2,9 +2,10 @@
 
 A version is known by a digest of its handlers and its source. For a node, that digest is called its *code*. A
 version that the *ledger*, the cluster's replicated state, sees for the first time is the newest, and gets the
-highest *rank*. It keeps its rank when its last node or remote worker has gone. So a node that restarts with old
-code in the middle of a deploy does not look like the next deploy. If nodes run several versions that share a
-handler, the leader takes the schedules from the one with the highest rank (node/leader/declared_schedules.py).
+highest *rank*, a number that sorts versions from old to new. It keeps its rank when its last node or remote worker
+has gone. So a node that restarts with old code in the middle of a deploy does not look like the next deploy. If
+nodes run several versions that share a handler, the leader takes the schedules from the one with the highest rank
+(node/leader/declared_schedules.py).
 
 ``state.code_of`` has each node's code, ``state.node_codes`` the handlers of each such code, and ``state.ranks`` the
 ranks of nodes' and workers' versions. A remote worker's ``code`` is a digest of its handlers without the source,
@@ -26,14 +27,14 @@ from oncekeeper.raft.ledger.state import LedgerState
 RANKS_SINCE: Final = 8
 """The ledger's rules have versions of their own, which are numbers. This is the first that keeps ranks."""
 RANKS_MAX: Final = 256
-"""Of the versions that no node or worker runs any more, the newest this many keep their ranks. An older one that
-comes back gets a new rank, and so counts as the newest."""
+"""How many of the versions that no node or worker runs any more keep their ranks: the newest ones. An older one
+that comes back gets a new rank, and so counts as the newest."""
 VERSION_BYTES: Final = 16  # of a version's digest
 CODE_BYTES_MAX: Final = 1 << 20  # of a version's encoded list of handlers
 
 
 def declare(state: LedgerState, command: Declare) -> Done:
-    """Notes which version a node runs. An empty ``code``: it has no application."""
+    """Notes which version a node runs. An empty ``code`` means that the node has no application."""
     check_name("node", command.node)
     if not command.code:
         state.code_of.pop(command.node, None)
@@ -50,9 +51,9 @@ def declare(state: LedgerState, command: Declare) -> Done:
     rank = _rank(state, command.code)
     state.node_codes[command.code] = NodeCode(command.app, command.handlers, rank, command.handler_queues)
     # Keep an application's newest version even if no node runs it, until its rank is forgotten (RANKS_MAX), because
-    # its nodes may only be restarting. Meanwhile the leader follows the older code, and may delete or change a
-    # schedule of the newest version. It sees from this table which schedules those are, and has the ledger keep
-    # their former state (``state.set_aside``), so that they can go on when the nodes are back.
+    # its nodes may only be restarting. Meanwhile the leader takes the schedules from an older version, and may
+    # delete or change those of the newest. It sees from ``state.node_codes`` which schedules those are, and has the
+    # ledger keep their former state (``state.set_aside``), so that they can go on when the nodes are back.
     by_rank = sorted(state.node_codes.items(), key=lambda each: each[1].rank)
     newest = {code.app: digest for digest, code in by_rank if digest in state.ranks}
     kept = {*state.code_of.values(), *newest.values()}
@@ -70,8 +71,8 @@ def running_nodes(state: LedgerState) -> set[str]:
 
 def rank_of_worker(state: LedgerState, code: bytes, source: str) -> int:
     """Returns the rank of a remote worker's version, and remembers it. Its key in ``state.ranks`` is the digest of
-    its handlers (``code``), followed by that of its ``source``."""
-    for lease in state.all_leases():  # a worker that joined before version 8 has no rank here yet
+    its handlers (``code``), followed by the digest of its source code (``source``)."""
+    for lease in state.all_leases():  # a worker that joined before RANKS_SINCE is not in ``state.ranks`` yet
         state.ranks.setdefault(lease.code + lease.source.encode(), state.codes[lease.code].rank)
     rank = _rank(state, code + source.encode())
     _forget_ranks(state)

@@ -23,9 +23,9 @@ from oncekeeper.raft.ledger.commands import Proposal
 
 PROPOSAL_VERSION = 1  # of a proposal's byte format, not of the ledger's rules
 PROPOSAL_BYTES_MAX = 32 * 1024 * 1024
-"""One command may name 1,048,576 tasks by default, whose ids take 18 MiB if each has 16 bytes, and 2 of framing.
-This limit leaves room for such a command. Its other fields, such as a checksum for each task, and the proposal's
-other commands must fit into the rest."""
+"""One command may name 1,048,576 tasks by default. Their ids take 18 MiB if each has 16 bytes, plus 2 bytes of
+MessagePack's framing. This limit leaves room for such a command. Its other fields, such as a checksum for each
+task, and the proposal's other commands must fit into the rest."""
 
 _SNAPSHOT_MAGIC = b"OKsnap"
 _SNAPSHOT_HEAD = struct.Struct(">6sBQI")  # magic, version, the body's length in bytes, CRC32C
@@ -78,7 +78,8 @@ def seal_pieces(version: int, pieces: Callable[[], Iterator[bytes]]) -> Iterator
 
 
 def open_snapshot(stored: bytes | memoryview | ByteReader) -> tuple[int, ByteReader]:
-    """Returns (version, body) of a sealed snapshot. Raises CodecError if it is torn, damaged or no snapshot."""
+    """Returns (version, body) of a sealed snapshot. Raises CodecError if it is *torn* (its length is wrong),
+    damaged or no snapshot."""
     data = ByteReader.of(stored)
     if len(data) < _SNAPSHOT_HEAD.size:
         raise CodecError(f"a snapshot of {len(data)} bytes is torn: its head alone has {_SNAPSHOT_HEAD.size}")

@@ -22,15 +22,17 @@ These fields mean the same wherever they occur:
 A *claim* is the right to run a task, and its *holder* is the session or lease that has it. To *settle* is to close
 a claim with a result. A *suspect* is a task in doubt, because its holder was lost, or does not know the result.
 *Testimony* is that holder's report from its own records, and a *resolution* (``Rule``) is anybody else's decision.
-A holder *lapses* if it goes silent. While its tasks may still run it is only *absent*, and can come back. A
-handler's option ``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a *permit*
-under the value's limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one runs, and
-*stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a task's id that
-is a number; the others are 16 bytes. A *recovery* rebuilds the ledger after its last changes were lost.
+A holder *lapses* if it goes silent. While its tasks may still run it is only *absent*, and can come back.
 
-*Ledger time* is the ledger's own clock (``Advance``). A *dead letter* is a task that has failed for good. The
-*task log* (Kafka or PostgreSQL) stores the submitted tasks. The *proposer* is the sender of a command.
-"Version N" says from which version of the ledger's rules on a command or field counts.
+A handler's option ``per`` names some arguments, a task's *value*, such as one customer. Such a task needs a
+*permit* under the value's limits or order. With ``unique`` or ``debounce``, tasks of a value are *merged*: one
+runs, and *stands for* the others. A *parked* message is stored apart, for a person's retry. A *range id* is a
+task's id that is a number; the others are 16 bytes. A *recovery* rebuilds the ledger after its last changes were
+lost.
+
+*Ledger time* is the ledger's own clock (``Advance``). A *dead letter* is a task that has failed for good. The *task
+log* (in SQLite, PostgreSQL or Kafka) stores the submitted tasks. The *proposer* is the sender of a command.
+"Version N" means that a command or field has an effect only from version N of the ledger's rules on.
 """
 
 from __future__ import annotations
@@ -92,8 +94,9 @@ class Lost(IntEnum):
     """Why a claim is closed as DOUBT. Version 6."""
 
     STARTED = 0  # the task had started, and nobody knows how it ended
-    # As STARTED, but another task in its process may be to blame: that process died, or was blocked before the task
-    # reached its time limit. The task's further attempts get a process of their own
+    # As STARTED, but the task ran in one process with others, which may be to blame: the process died, or the task
+    # reached its time limit after some task had blocked the process. The task's further attempts get a process of
+    # their own
     SHARED = 1
     # Nobody knows whether the task has ever started. A node also says this of a task that it has not started, if
     # the task may have run before without the ledger knowing: so long ago that it is forgotten, under another id
@@ -118,20 +121,22 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
 
     The ledger limits how much one command can add (by default a second). When the ``timekeeper`` changes, the new
     one's first command adds nothing, because its predecessor may have added the same time already. Neither rule
-    holds when the clock catches up after a standstill (``database_ms``).
+    applies when ledger time jumps ahead to catch up after an outage (see ``database_ms``).
     """
 
     timekeeper: str
-    """The node that sends this: the leader, or a starting node without a disk that lets the clock catch up."""
+    """The name of the node that sends this: the leader, or a starting node without a disk that finds ledger time
+    behind, and makes it catch up."""
     elapsed_ms: int
-    """How much time has passed since its last Advance."""
+    """How much time has passed since the timekeeper's last Advance."""
     database_ms: int = 0
     """Nodes without disks keep the ledger in a database, and send that database's clock here; other nodes send 0.
     Ledger time stands still while no such node runs, and catches up by this clock (raft/ledger/standstills.py).
     Version 8."""
     after_ms: int = 0
-    """The ledger's last ``database_ms``, as the proposer saw it; 0: none. If the ledger has another one by now,
-    another Advance has come in between. Then this command makes only an ordinary step, and catches up nothing."""
+    """The last ``database_ms`` that the ledger has recorded, as the proposer saw it; 0: none. If the ledger has
+    another value by now, another Advance has come in between. Then this command makes only an ordinary step, and
+    catches up nothing."""
 
 
 class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
@@ -169,8 +174,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     revision: int = 0
     """The index of the last entry that changed a limit, as far as the node knew; 0: none has. If a limit has
     changed since, ``scopes`` may be wrong, so nothing is granted (outcome LIMITED), and the node asks again. -1
-    skips this check. Only a recovery sends it, which claims tasks to put them in doubt or to end them, and runs
-    none. Its claim is granted even before the time to which a task was rescheduled. Version 2."""
+    skips this check. Only a recovery sends -1. It claims tasks to put them in doubt or to end them, and runs none.
+    Its claim is granted even before the time to which a task was rescheduled. Version 2."""
     start_within_ms: int = 0
     """For tasks under a *rate* (at most N starts in a window of time): the node promises to start them within this
     time after it has proposed the claim, or else to give them back. The ledger counts them against the rate for the
@@ -180,12 +185,13 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     gets its own place in the queue of those that wait for limits (raft/ledger/limit_queue.py). Version 6."""
     since_ms: int = 0
     """The pool's place in that queue, the lowest first. It is the time since which the first of these tasks has
-    been ready to run (wall clock), less 2**44 for each level of urgency, which comes mainly from the task's
+    been ready to run (wall clock), minus 2**44 for each level of urgency, which comes mainly from the task's
     priority. So a more urgent task is always in front of an older one (node/coordinator/scheduling/urgency.py).
     Version 6."""
     rank: int = 0
-    """Orders claims with the same ``since_ms``, the lowest first. It is usually the first task's range id, or else
-    its offset in the task log. ``since_ms`` and ``rank`` are ignored if ``scopes`` is empty. Version 6."""
+    """Breaks ties in that queue between claims with the same ``since_ms``, the lowest first. It is usually the
+    first task's range id, or else its offset in the task log. ``since_ms`` and ``rank`` are ignored if ``scopes``
+    is empty. Version 6."""
     lease: int = 0  # the remote worker that shall hold the claim; 0: the session holds it. Version 6
     needs_permit: bool = False
     """Whether each task is granted only if it has a permit for its value (``Admit``), and that value's limits and
@@ -197,11 +203,11 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     """The claim is rejected unless all of these tasks are executed; None: no such condition. So one proposal can
     settle a task and claim the task that waits for it. Version 7."""
     fingerprints: tuple[bytes, ...] | None = None
-    """The task log may have several submits of one id, with different arguments, and only the first that asks may
-    run. So the claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an id for which the
-    ledger knows another. Empty: the node has computed none, and gets STALE for each id for which the ledger knows
-    one. An empty checksum says the same of one task. None: nothing is compared, as when the task log has only one
-    submit of each of these ids. Version 8."""
+    """The task log may have several submits of one id, with different arguments, and only the one that reaches the
+    ledger first may run. So the claim has a checksum of each task (dedup/first_submits.py), and gets STALE for an
+    id for which the ledger knows another checksum. An empty tuple: the node has computed none, and gets STALE for
+    each id for which the ledger knows a checksum. An empty checksum (b"") means the same for one task. None:
+    nothing is compared, as when the task log has only one submit of each of these ids. Version 8."""
 
 
 class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
@@ -211,7 +217,7 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
 
     ids: Ids
     before_ms: int
-    """The proposer's wall clock less ``expires``. A task has expired if it was submitted and due before this. The
+    """The proposer's wall clock minus ``expires``. A task has expired if it was submitted and due before this. The
     ledger checks that only for a task that was rescheduled, or stands for others. For the rest it trusts the
     proposer."""
 
@@ -263,7 +269,8 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
     testify once about an id and fence: its later testimony changes nothing, and is answered FENCED if it would
     close the suspect. NEVER_STARTED is also FENCED once any incarnation has said that the task started, or may
     have: the record of that start may have been lost since. A settlement as DOUBT counts as the testimony of the
-    holder's incarnation. So a remote worker's own report is sent under its lease's incarnation plus 1.
+    holder's incarnation. A node may have sent that for a remote worker. So the worker's own report is sent with its
+    lease's incarnation plus 1, or it could not close the suspect.
     """
 
     node: str
@@ -272,15 +279,16 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
-    """Closes suspects, or holds them until a person decides. NOT_EXECUTED allows the next attempt.
+    """Resolves suspects: closes them, or leaves them for a person to decide (``Verdict.HELD``). NOT_EXECUTED allows
+    the next attempt.
 
     It is only about the claim with this fence. ``fence`` 0 means the present suspect, whatever its fence. Who
     decides is usually the handler's *check* (a function that looks for the task's effect), its *policy* for doubts
     (``on_doubt``), or a person.
 
-    Nodes skip a held task when they read it in the task log. So send HELD only after the task's message was parked,
-    or the task could never run again. The exception is a recovery that lacks the message: it sets ``by`` to
-    HELD_WITHOUT_MESSAGE (dedup/suspects.py), and nodes do not skip such a task.
+    Nodes skip a task with the verdict HELD when they read it in the task log. So send HELD only after the task's
+    message was parked, or the task could never run again. The exception is a recovery that lacks the message: it
+    sets ``by`` to HELD_WITHOUT_MESSAGE (dedup/suspects.py), and nodes do not skip such a task.
     """
 
     ids: Ids
@@ -344,13 +352,14 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     by: str = ""
     seen_index: int = 0
     """A retry first parks the task's message, and then sends this command; the leader then moves the message into
-    the task log. If the command is late, another retry may have used up that message, and the task was cancelled
-    again. Revived now, it would wait for ever. So ``seen_index`` and ``seen_ms`` are the last applied entry and the
-    ledger time that the proposer knew before it parked, and a task that was cancelled later stays cancelled.
-    ``seen_index`` 0: no such condition. Version 7."""
+    the task log. If the command is late, another retry may have used up that message, and the task may have been
+    cancelled again. If it were revived now, it would have no message, and wait for ever. So the proposer names the
+    last applied entry (``seen_index``) and the ledger time (``seen_ms``) that it knew before it parked the message.
+    A task that was cancelled later stays cancelled. ``seen_index`` 0: no such condition. Version 7."""
     seen_ms: int = 0
-    """Is compared with the time of the cancel, because a cancelled task's state has that and not the index of its
-    entry. ``seen_index`` catches what the time cannot: a later claim, and a cancel in the clock's same tick."""
+    """The ledger compares this with the time of the cancel, because a cancelled task's state has no index of the
+    cancel's entry. ``seen_index`` detects two things that the time cannot: a later claim, and a later cancel at the
+    same ledger time, which moves only in steps."""
     forgotten: bool = False
     """Whether to revive also ids that the ledger does not know. The proposer has seen that they have failed, so
     long ago that the ledger has forgotten them. Version 8."""
@@ -392,20 +401,20 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     due_ms: int = 0
     """The task's new due time (wall clock); 0: the time of any earlier reschedule stays in force. A reschedule
     holds the task, writes this time to the task log, and ends the hold. With the ending command (``hold_ms`` 0),
-    the ledger notes the time, and grants no claim before it. With the others, the write may yet fail. So they only
-    lower a later time that the ledger has from an earlier reschedule, and otherwise note none
+    the ledger notes the time, and grants no claim before it. With ``hold_ms`` above 0, the write may yet fail. So
+    the ledger then notes the time only if an earlier reschedule has left a later one, which it replaces
     (raft/ledger/steering.py). Version 8."""
     turn: int | None = None
     """Only one reschedule at a time may work on a task, or the task log and the ledger could end up with different
-    times. 0 asks for that *turn*: the answer has the turn's number in its field ``fence``, or is HELD if another
-    reschedule has it. But once two thirds of that one's latest ``hold_ms`` have passed, its turn may be taken.
-    Later commands name the number, and get STALE if the turn was lost. None: turns are not checked, as in a
-    recovery. Version 8."""
+    times. 0 asks for that *turn*: the answer has the turn's number in its field ``fence``, or has the outcome HELD
+    if another reschedule has the turn. But once two thirds of that reschedule's latest ``hold_ms`` have passed, its
+    turn may be taken. Later commands name the number, and get STALE if the turn was lost. None: turns are not
+    checked, as in a recovery. Version 8."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
     """The ledger forgets ended tasks after a time (by default 35 days), except executed ones with a range id. This
-    command makes that time begin anew for those of the tasks for which half of it is over. The leader sends it for
+    command restarts that time for each of these tasks, if at least half of it has passed. The leader sends it for
     tasks whose end must stay known, as when others wait for them (raft/ledger/renewal.py). Version 6."""
 
     ids: Ids
@@ -413,8 +422,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, tag="RN"):
 
 class KeepKeys(msgspec.Struct, frozen=True, array_like=True, tag="KK"):
     """Tells for how long a node wants the idempotency keys of executed tasks to be remembered. The longest time of
-    all nodes counts, and that of a node that has told none is the default, 35 days. A longer time holds at once,
-    and a shorter one only gradually (raft/ledger/key_keeping.py). Version 7."""
+    all nodes counts. A node that has sent no such command wants the default, 35 days. A longer time applies at
+    once, and a shorter one only gradually (raft/ledger/key_keeping.py). Version 7."""
 
     node: str
     keep_ms: int
@@ -443,8 +452,8 @@ class PutLimit(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 
 
 class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
-    """Records what the nodes have measured of a handler, or its code declares: how much its tasks compute,
-    and how long they take. By this, all nodes choose the tasks' pool of workers, and how many they claim.
+    """Records how much a handler's tasks compute, and how long they take, as the nodes have measured or the
+    handler's code declares. All nodes use this to choose the tasks' pool of workers, and how many tasks to claim.
     node/coordinator/scheduling/learned_classes.py measures both."""
 
     handler: str
@@ -487,12 +496,12 @@ Command = (
 class Proposal(msgspec.Struct, frozen=True, array_like=True):
     """The content of one entry of the ledger's replicated log.
 
-    (proposer, sequence) is its token. If the same token is proposed again, the ledger returns the first answers,
-    as long as it remembers them (raft/ledger/tokens.py)."""
+    The pair (proposer, sequence) identifies it. If the same pair is proposed again, the ledger returns the first
+    answers, as long as it remembers them (raft/ledger/tokens.py)."""
 
     proposer: int  # unsigned 64 bits, drawn at random at each start of a proposer
     sequence: int  # counts the proposer's proposals from 1; the log may lack some, or have them out of order
     commands: tuple[Command, ...]
     wall_ms: int = 0
-    """The proposer's wall clock; 0 from older programs. The ledger has none, and uses this one, for example to
-    refuse a claim before the time to which its task was rescheduled."""
+    """The proposer's wall clock; 0 from older programs. The ledger has no wall clock of its own, and uses this one,
+    for example to refuse a claim before the time to which its task was rescheduled."""

@@ -7,10 +7,12 @@ proposed it, and events for all nodes. Many changes have no event, such as the g
 A *claim* is the right to run a task, and its *fence* is the index of the entry that granted it. Its *holder* is the
 registration of a node (*session*) or of a remote worker (*lease*); the field ``session`` has the number of either.
 A holder that has gone silent is *absent* while its tasks may still run, each for an extra time that its claim
-allows (its *grace*). A *suspect* is a task in doubt, and *testimony* is its holder's report on it. A task's *value*
-is the arguments that its handler's option ``per`` names, such as one customer, and the task needs a *permit* under
-that value's limits. Of *merged* tasks one runs, and *stands for* the others: the first with the option ``unique``,
-the last with ``debounce``.
+allows (its *grace*).
+
+A *suspect* is a task in doubt, and *testimony* is its holder's report on it. A task's *value* is the arguments that
+its handler's option ``per`` names, such as one customer, and the task needs a *permit* under that value's limits.
+Of *merged* tasks one runs, and *stands for* the others: the first with the option ``unique``, the last with
+``debounce``.
 
 These fields mean the same wherever they occur:
 
@@ -115,8 +117,9 @@ class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
     attempt may be named, too, although it is cancelled now (``Deleted``). If a task's message was *parked* (stored
     apart, for a person), the leader appends it to the task log again on this event.
 
-    The command ``Hold`` keeps a task from being claimed while a person changes its due time. With ``hold_ms`` 0,
-    it ends that wait early, and also a retry's delay, so that the new due time decides."""
+    A wait is ended early by the command ``Hold`` with ``hold_ms`` 0. ``Hold`` keeps a task from being claimed while
+    a person changes its due time. With 0, it ends that wait, and also a retry's delay, so that the new due time
+    decides."""
 
     ids: Ids
 
@@ -154,8 +157,8 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
     """Tells nodes to look again at what a limit allows, for one of two reasons. The limit of this queue or handler
-    was set, changed or removed; that includes a queue's share of the workers. Or a claim that counted for the limit
-    has closed, while some session waits for room under it."""
+    was set, changed or removed; a queue's share of the workers is part of its limit. Or a claim that counted
+    towards the limit has closed, while a node waits for the limit to allow more tasks."""
 
     scope: str  # "queue:NAME" or "handler:NAME"
 
@@ -193,8 +196,8 @@ class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
 
 
 class ScheduleChanged(msgspec.Struct, frozen=True, array_like=True, tag="sh"):
-    """The schedule was created, changed, deleted, paused or resumed, or has come due (``Fire``). Or it now counts
-    from another time, because the wall clock has jumped."""
+    """The schedule was created, changed, deleted, paused or resumed, or has come due (``Fire``). Or the wall clock
+    has jumped, and the leader has moved the time after which the schedule next comes due."""
 
     name: str
 
@@ -220,7 +223,8 @@ class Effects(msgspec.Struct, frozen=True):
     that catches up by a snapshot gets none for the entries that it covers, and reads the ledger's state instead."""
     repeated: bool = False
     """Whether the ledger took this proposal for a repeat, by its proposer and sequence number, and so has changed
-    nothing. ``answers`` are then those of the first time. They are ``Rejected`` if those are forgotten, or were for
-    another number of commands. False does not prove that the proposal is new: the ledger forgets a proposer that
-    has been idle for long (by default an hour), or to make room, and then applies its repeats again. So commands
-    that a node repeats without a time limit must be safe to apply twice (raft/ledger/tokens.py)."""
+    nothing. ``answers`` are then those of the first time. If the ledger has forgotten those, or the first proposal
+    had another number of commands, they are ``Rejected``. False does not prove that the proposal is new: the ledger
+    forgets a proposer that has been idle for long (by default an hour), or to make room, and then applies its
+    repeats again. So commands that a node repeats without a time limit must be safe to apply twice
+    (raft/ledger/tokens.py)."""

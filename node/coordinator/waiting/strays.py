@@ -1,25 +1,27 @@
-"""Keeps the order of a value whose tasks stand in several partitions (no I/O).
+"""Keeps the order of a value whose tasks are in several partitions (no I/O).
 
 With ``per="customer"``, each customer is a *value*, named by a hash, its *key*. An *order* is a rule of ``per``
-with ``ordered`` or ``debounce``, under which a value's tasks start as they were submitted; several handlers may
-share one. The waiting tasks of a value in one partition are its *line*, and the first asks the *ledger* (the
-cluster's replicated record of tasks) for a *permit* to run. Waiting tasks may also be in the *store*, a table
-beside the log. A *piece* is some neighbouring tasks of one batch.
+with ``ordered`` or ``debounce`` (a newer task replaces a waiting one), under which a value's tasks start as they
+were submitted; several handlers may share one. The waiting tasks of a value in one partition are its *line*, and
+the line's first task (its *head*) asks the *ledger* (the cluster's replicated record of tasks) for a *permit* to
+run. Waiting tasks may also be in the *store*, a table beside the log. A *piece* is some neighbouring tasks of one
+batch.
 
 A submitter chooses the partition by the handler's rule, so that a value has one line. Clients get the rules from
 the nodes. A *stray* is a task whose submitter lacked the present rule: another Kafka producer,
-a client that could reach no node, or older code. So it may stand anywhere, and its value has a line (value_line.py)
-in each such partition.
+a client that could reach no node, or older code. So it may be in any partition, and its value has a line
+(value_line.py) in each such partition.
 
 While an order has strays, each node reads its own partitions and those of the others (a *search*), and lists the
 tasks that it finds in an *index* (stray_index.py). The first task of a line may then ask for a permit only if a
 search that began after this task was read has ended, and no line of its value has a first task that was submitted
-earlier. Only first tasks are compared, so one of them can always go on, whatever the submitters' clocks show.
+earlier. Only first tasks are compared. So one line can always go on, even if wrong clocks make the times of the
+submits contradict the order within a line.
 
 A line may overtake an earlier task that waits for a time or for other tasks, but the node first makes sure that
 this wait is not over. If the task waits for other tasks, the node lets its replica of the ledger catch up
-(``Confirm``). If it waits for their descendants, too, the node looks these up. If it waits for a time, and somebody
-has rescheduled tasks, the node reads that time again (stray_times.py).
+(``Confirm``). If it also waits for their descendants (the tasks that they have submitted), the node looks these up.
+If it waits for a time, and somebody has rescheduled tasks, the node reads that time again (stray_times.py).
 
 This file decides which lines wait, and wakes them. stray_indexer.py runs the searches. stray_notes.py keeps a
 *note* in the ledger for each order: until when it may have strays. A stray that no node has read yet is not noted.
@@ -51,8 +53,8 @@ from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 from oncekeeper.worker.messages import HandlerInfo
 
 KEEP_INDEX_MS = 2_000
-"""A line that waits too long for an earlier task has the index made anew (RENEW_MS_MIN). But an index is kept for
-at least this long after it was made, or the node might spend most of its time on new ones."""
+"""If a line waits too long for an earlier task, the node builds a new index (RENEW_MS_MIN). But an index is kept
+for at least this long after it was made, or the node might spend most of its time on new ones."""
 SLOW_SEARCH_MS = 10_000
 """Once a search has run for this long, the node renews all unexpired notes of its orders, so that none expires
 before the search has found the strays. Short searches must not do that: a note causes searches, which would renew
@@ -61,8 +63,8 @@ LOOK_MS = 50
 """How often the node checks the lines that wait for an earlier task, and *tidies* the index: it removes the tasks
 that need no permit any more."""
 LOOK_VALUES = 256
-"""The most lines that the node checks each LOOK_MS, and the bound on the values of one tidying. Few, because the
-event loop does nothing else meanwhile."""
+"""The most lines that the node checks each LOOK_MS, and the ``values_max`` for one tidying of the index. Few,
+because the event loop does nothing else meanwhile."""
 
 # The bounds of ``Strays._renew_ms``. If a line waits so long for an earlier task, the index is made anew, because
 # its entry for that task may be outdated. For example, a node that does not run the task's queue may have appended
@@ -84,7 +86,8 @@ class _HeldLine(NamedTuple):
     since_ms: int
     """From when the wait counts towards ``Strays._renew_ms`` (monotonic clock). At first it is when the wait began.
     It is set to the present whenever the value is seen *in use*: one of its tasks has a permit, or a recent start
-    still counts for its rate limit. That explains the wait, so the index is not suspected."""
+    still counts for its rate limit. That explains the wait, so the node has no reason to think that the index is
+    outdated."""
 
 
 @define(eq=False, slots=False)
@@ -92,7 +95,7 @@ class Strays:
     _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _numbers: Iterator[int]
-    """Gives out the tickets, by which answers name their requests."""
+    """Gives each request a number (*ticket*). The answer repeats that number."""
     _flows: Flows
     """Finds out whether a *flow*, a task with all its descendants, is over. Finding that out is a *walk*."""
 
@@ -136,8 +139,8 @@ class Strays:
     """When a search last ended that had read the store, too, and so made the index *complete* (monotonic clock).
     KEEP_INDEX_MS counts from then. 0: none has yet."""
     _renew_ms = RENEW_MS_MIN
-    """How long a line waits, from ``_HeldLine.since_ms``, before the index is made anew. It doubles with each such
-    index, and is reset when no index is needed any more."""
+    """How long a line waits, from ``_HeldLine.since_ms``, before the index is made anew. It doubles each time that
+    this happens, and is reset when no index is needed any more."""
 
     def __attrs_post_init__(self) -> None:
         self._noted = StrayNotes(self._ledger)
@@ -168,9 +171,9 @@ class Strays:
         self._started_ms = self._started_ms or wall_ms
 
     def meet(self, batch: TaskBatch) -> None:
-        """These tasks enter a line. If they are strays, has that noted in the ledger, so that all nodes search.
-        While the ledger's rules are older than the version SUBMITS_SINCE, it cannot keep such notes. Then no stray
-        is noted, and no line is held back."""
+        """Call it for tasks that enter a line. If they are strays, the node notes that in the ledger, so that all
+        nodes search. While the ledger's rules are older than the version SUBMITS_SINCE, it cannot keep such notes.
+        Then no stray is noted, and no line is held back."""
         order = self._orders.get(batch.handler)
         if order is not None and order.is_stray(batch) and self._ledger.version >= SUBMITS_SINCE:
             self._noted.meet(order.name, self._now_ms)
@@ -197,7 +200,7 @@ class Strays:
         index.reschedules += 1
         self._times.rescheduled(index)
         for (_, key), held in self._awaiting_task.items():
-            self._times.check(index, key, held.head)  # the awaited task may have been moved to later
+            self._times.check(index, key, held.head)  # the awaited task may now be due later
 
     @property
     def wants_search(self) -> bool:
@@ -225,7 +228,9 @@ class Strays:
         partition = piece.partition
         index = self._indexer.index_for(partition, offset, needs_store)
         if index is not None and not (index.tasks or self._awaiting_task):
-            return False  # a shortcut: usually a search meets no stray, and then wakes thousands of lines at once
+            # The index is empty, as usual when a search has met no stray. This shortcut matters, because the end of
+            # a search may wake thousands of lines at once.
+            return False
         task_id = piece.id_at(offset)
         if not needs_permit(self._ledger, task_id):
             return False
@@ -250,9 +255,9 @@ class Strays:
             if known is None or (known.head, known.awaited) != (head, awaited):
                 self._awaiting_task[partition, key] = _HeldLine(head, awaited, self._now_ms)
             return True
-        # The line waits for no task now, so remove its entry. ``_look_at_held`` does that only once the awaited
-        # task needs no permit. If that task was rescheduled to later instead, the entry would stay, and in the end
-        # have the index made anew for nothing.
+        # The line waits for no task now, so remove its entry. ``_look_at_held`` does that early only if the awaited
+        # task needs no permit any more. If that task has got a later due time instead, the entry would stay, and in
+        # the end cause a needless new index.
         self._awaiting_task.pop((partition, key), None)
         if not has_sure_times:
             return True
@@ -279,7 +284,7 @@ class Strays:
     def has_other_lines(self, key: bytes) -> bool:
         """Whether the value has due tasks in several partitions, or a delayed task that may have been rescheduled
         to the present. With a debounce, the caller then lets only one task ask for a permit at a time, because the
-        next one may be elsewhere."""
+        value's next task may be in another partition."""
         index = self._index
         return index is not None and (len(index.firsts(key, self._wall_ms)) > 1 or index.has_unsure_wait(key))
 
@@ -387,15 +392,16 @@ class Strays:
 
     def _search_if_noted(self) -> None:
         """Starts a search if the ledger says that an order may have strays. That note expires unless a node that
-        knows of a stray renews it. The node that has made it may die, so this one must know the strays, too."""
+        knows of a stray renews it. The node that has made the note may die, so this node must know the strays,
+        too."""
         if any(self._noted.is_noted(order.name) for order in self._orders.values()):
             for partition in self._partitions.all_epochs():
                 self._indexer.want(partition, 0)
 
     def _look_at_held(self, wake: _Wake) -> None:
-        """Wakes the lines whose awaited task needs no permit any more, or that have waited for ``_renew_ms``. In
-        the second case the index may be stale, so it is marked to be made anew, if it is old enough
-        (``_may_renew``)."""
+        """Wakes the lines whose awaited task needs no permit any more (for example, it has one or has ended), and
+        those that have waited for ``_renew_ms``. In the second case the index may be stale, so it is marked as
+        outdated, if it is old enough (``_may_renew``)."""
         for _ in range(min(LOOK_VALUES, len(self._awaiting_task))):
             line, held = self._awaiting_task.popitem(last=False)
             if not needs_permit(self._ledger, held.awaited):
@@ -415,23 +421,24 @@ class Strays:
 def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited: bool) -> TaskId | None:
     """Returns the task for which ``head``, the first one of a line, must wait; None if it may go on.
 
-    ``firsts``: for each partition, the value's first task that by the index waits only for its permit.
+    ``firsts``: for each partition, the first task of the value that the index lists as waiting for nothing but its
+    permit.
     ``has_waited``: the head was submitted to wait for a time or for other tasks."""
     own = firsts.get(head.partition)
     if own is not None and own.offset <= head.offset:
-        # If the index has the head as its partition's first task, the earliest of all first tasks goes on. If it
-        # has an earlier task in that partition, wait for that one. The line itself may not know of it: while a task
-        # waits in the store for a time or for other tasks, its line keeps a place for it only if its submitter knew
-        # the rule.
+        # If the index has the head as its partition's first task, the earliest of all first tasks goes on. If the
+        # index has an earlier task in that partition, the head waits for that task. The line itself may not list
+        # it: a task that waits in the store for a time or for other tasks has a place in its line only if its
+        # submitter knew the rule.
         earliest = min(firsts.values()) if own.id == head.id else own
         return None if earliest.id == head.id else earliest.id
     if not has_waited:
-        # The search has covered the head's offset, and yet the index lacks it. So no search has met a stray, or the
-        # head was submitted to another queue than its handler's, which no search reads.
+        # The search has covered the head's offset, and yet the index lacks the head. So either no search has met a
+        # stray, or the head was submitted to another queue than its handler's, which no search reads.
         return None
-    # By the index, the head still waits for its time or for other tasks, and other nodes may believe the same. They
-    # then see the next task of this partition as its first, and may be waiting for that one. So the head also goes
-    # on if that next task is the earliest. Otherwise the lines would wait for each other.
+    # The index says that the head still waits for its time or for other tasks, and other nodes may believe the
+    # same. They then see the next task of this partition as its first, and may be waiting for that one. So the head
+    # also goes on if that next task is the earliest. Otherwise the lines would wait for each other.
     earliest = min([head, *firsts.values()])
     return None if earliest.partition == head.partition else earliest.id
 

@@ -1,8 +1,8 @@
 """A hierarchical timing wheel (no I/O). It tells to the millisecond what is due, at a constant cost for each timer.
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels", SOSP 1987, scheme 7. Level ``n`` has 64 slots
-of ``64**n`` milliseconds. Each level stands for a group of six bits of a time. A timer rests in the level of the
-highest group in which its due time differs from the wheel's time, so that
+of ``64**n`` milliseconds. So level ``n`` belongs to the bits ``6n`` to ``6n + 5`` of a time. A timer is kept in the
+level of the highest bit in which its due time differs from the wheel's time, so that
 
 - all timers of a level are later than the wheel's time, and earlier than all timers of higher levels. So the next
   timer is in the lowest occupied slot of the lowest occupied level, and a jump over empty time costs nothing;
@@ -123,7 +123,8 @@ class TimingWheel[T: Hashable]:
 
     def advance(self, now_ms: int) -> list[T]:
         """Takes out and returns what is due, in due order. Items of the same millisecond keep their insertion
-        order, but an item in ``_behind`` that is inserted again for the same time may keep its old place."""
+        order. But an item in ``_behind`` that is inserted again for the same time may keep its old place, because
+        its old entry is still in the heap."""
         fired: list[T] = []
         behind = self._behind
         while behind and behind[0][0] <= now_ms:
@@ -150,7 +151,8 @@ class TimingWheel[T: Hashable]:
         return None
 
     def _empty(self, level: int, index: int, start_ms: int, fired: list[T]) -> None:
-        """Moves the wheel's time to the start of a slot. The slot's items are due now, or go to lower levels."""
+        """Moves the wheel's time to the start of a slot. The slot's items that are due then are appended to
+        ``fired``, and the others go to lower levels."""
         slot = self._slots[index] or {}
         self._vacate(level, index)
         self._at = start_ms

@@ -6,20 +6,23 @@ A *line* has the waiting tasks of one value of ``per``, such as one customer (va
 it.
 
 Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
-into memory goes to the store: the later tasks of a long line, lines that are *blocked* (their value has no free
-permit, or may have an earlier task outside of the line) and have made no progress for ``idle_ms``, and further
-lines of a group (see below) in which many wait to ask already. None of this can change the order in which a value's
-tasks start. Lines are shortened or evicted only if the ledger's version shows that all nodes can load them from the
-store (``may_store``).
+into memory goes to the store: the later tasks of a long line; *blocked* lines that have made no progress for
+``idle_ms``; and further lines of a group (see below) in which many wait to ask already. A line is blocked if its
+value has no free permit, or may have an earlier task outside of the line. None of this can change the order in
+which a value's tasks start. Lines are shortened or evicted only if the ledger's version shows that all nodes can
+load them from the store (``may_store``).
 
 A line's ``key`` is a hash of its value. The store finds it by a *short hash*, which two values may share. A *sweep*
-finds the lines that are only in the store, by going through the range of one handler's short hashes. A line's
-*head* is its next task; None if that is not in memory, or an earlier one may exist. Its *overflow* has whole
-batches that hold only its value, and are not listed task by task yet. A task's *piece* is the part of its batch
-that has the task and its neighbours. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for all
-others. A *group* is the lines that take turns to ask: (partition, handler, queue, whether their next task needs a
-permit of its own). It needs none if it is *merged* with a task that has one: with ``unique`` or ``debounce``, one
-task runs in place of several.
+finds the lines that are only in the store, by going through the range of one handler's short hashes.
+
+A line's *head* is its next task; None if that is not in memory, or an earlier one may exist. Its *overflow* has
+whole batches that hold only its value, and are not listed task by task yet. A task's *piece* is the part of its
+batch that has the task and its neighbours. Tasks with large arguments are *heavy*, and ``piece.weight`` is 0 for
+all others.
+
+The lines of one *group* take turns to ask. A group is named by (partition, handler, queue, ``adds``). ``adds``:
+whether the lines' next task needs a permit of its own. A task needs none if it is *merged* with a task that has
+one: with ``unique`` or ``debounce``, one task runs in place of several.
 """
 
 from __future__ import annotations
@@ -50,8 +53,8 @@ from oncekeeper.node.coordinator.waiting.value_lines import LineGroup, OwnedLine
 
 ALL_GROUPS_FACTOR = 4
 """The setting ``tasks_max`` bounds the tasks in memory in all lines, but each line that waits to ask keeps one task
-even beyond it. Once the tasks exceed this many times ``tasks_max``, only one line of each group may wait to ask,
-and no longer ``ready_max``. Lines that a sweep has brought may still exceed that bound (``_is_crowded``)."""
+even beyond it. Once the tasks exceed this many times ``tasks_max``, the bound on a group's lines that wait to ask
+drops from ``ready_max`` to 1. Lines that a sweep has brought may still exceed that bound (``_is_crowded``)."""
 READY_IDLE = 120
 """A blocked line is evicted after ``idle_ms`` without progress. A line that only waits for its turn to ask may stay
 this many times as long, unless its group's tasks are heavy and memory is short. Both times count from the line's
@@ -67,12 +70,12 @@ class ValueCache:
     ``sweep_rows`` rows, and ``sweep_ms`` is the least pause between periodic sweeps."""
     _ledger: LedgerReads
     _bodies: BodyRoom
-    """Counts the bytes of the heavy tasks in memory (``total``). ``free`` is what is left of their bound, so
-    ``free < total`` means that more than half is used."""
+    """Counts the bytes of the heavy tasks in memory (``total``). ``free`` is how many more bytes they may take, so
+    ``free < total`` means that they use more than half of their allowance."""
     _lines: ValueLines
     """All lines in memory. ``ready`` has by group those that wait to ask. A line is ASKING from then until the
     ledger's answer, and OPEN while it neither asks nor leaves. ``line.tasks`` lists the offsets of its tasks, and
-    ``line.count`` says of how many of these the line has the message. ``line.known_to == ALL``: the store has no
+    ``line.count`` is the number of those whose message the line has. ``line.known_to == ALL``: the store has no
     further task of the line."""
 
     _idle_check_ms = 0
@@ -122,8 +125,8 @@ class ValueCache:
 
     def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
         """Whether the line must leave the memory, because its group has no room for another line that waits to ask.
-        A group without room is also entered in ``crowded``. That slows down the sweep, which would only bring more
-        lines."""
+        The handler and queue of such a group are also noted in ``crowded`` of the line's range of hashes. That
+        slows down the sweep, which would only bring more lines."""
         _, handler, queue, adds = group
         is_heavy = first.piece.weight > 0 and adds and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
@@ -172,7 +175,8 @@ class ValueCache:
 
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
         """Sends the line's tasks to the store. A blocked line is usually loaded again when a permit of its value
-        becomes free. ``needs_sweep``: that may never happen for this line, so a sweep must bring it back."""
+        becomes free. ``needs_sweep``: this line may not be waiting for a permit to become free, so a sweep must
+        bring it back."""
         if self._lines.may_store:
             self._cut(line, 0)
             if line.state is not ASKING:  # an ASKING line is examined again after its answer
@@ -196,8 +200,8 @@ class ValueCache:
             # Ask for the sweep only now that the line is in the store. An earlier one could have missed it.
             if line.state is LineState.LEAVING_FOR_SWEEP:
                 hash_range.is_due = True
-            # A sweep reads only the first rows of each hash. If the hash has more (it is *long*), those may all be
-            # another value's. So note the line's key, by which the next sweep brings it back.
+            # A sweep reads only the first rows of each hash. If the hash has more (it is *long*), the first rows
+            # may all belong to another value. So note the line's key, by which the next sweep brings it back.
             if line.short_hash in hash_range.long_hashes:
                 hash_range.long_hashes[line.short_hash][line.key] = None
 
@@ -209,7 +213,7 @@ class ValueCache:
 
     def evict_idle(self) -> None:
         """Evicts lines that make no progress. Otherwise they would hold back the offset at which the partition's
-        next owner would begin to read, because it cannot pass a waiting task that is not in the store."""
+        next owner would begin to read, because that offset cannot pass a waiting task that is not in the store."""
         lines = self._lines
         idle_ms = self._settings.idle_ms
         if lines.now_ms < self._idle_check_ms or not lines.may_store:
@@ -236,8 +240,8 @@ class ValueCache:
             if line.state is ASKING:
                 continue
             if line.key in lines.owned[line.partition].wanted:
-                # The line waits for a load. But nothing is loaded while the memory for heavy tasks is full, and it
-                # may be such lines that fill it.
+                # The line waits for a load. But nothing is loaded while the memory for heavy tasks is full, and
+                # lines like this one may be what fills it. So evict it then.
                 if self._bodies.free <= 0:
                     yield line, True
             elif line.active_ms < lines.now_ms - idle_ms and not self._stays_for_search(line):
@@ -256,10 +260,10 @@ class ValueCache:
     def _take_wrongly_paused(self) -> Iterator[ValueLine]:
         """Takes lines out of the groups of paused queues, if their next task may now be in a running queue.
 
-        A line waits in the group of its first task's queue. Usually it learns that this task was cancelled when it
-        asks for a permit. But an ordered line does not ask while that queue is paused, so its next task would wait
-        for a pause that is not its own. The caller therefore evicts the line, and the load that brings it back
-        finds its next task."""
+        A line waits in the group of its first task's queue. If that task is cancelled, the line usually learns so
+        when it asks for a permit. But an ordered line does not ask while that queue is paused. So its next task
+        would wait for the end of the pause, even if it is in another queue. The caller therefore evicts the line,
+        and the load that brings it back finds its next task."""
         lines = self._lines
         paused = self._ledger.paused_queues()
         # Ordered handlers may share an *order*: their tasks of one value then stand in one line, even if their

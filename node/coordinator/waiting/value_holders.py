@@ -1,17 +1,17 @@
-"""Goes through the permits of a node's partitions at intervals, and mends what would keep a value waiting (no I/O).
+"""Goes through the permits of a node's partitions at intervals, and finds their tasks if these are stuck (no I/O).
 
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
 cluster's replicated record of tasks) has all permits. A task that has one is its *holder*. The permit carries the
-*rule* of ``per``, such as a limit or a *debounce* (a wait in which a newer task may replace the holder). If the
-handler's code has changed the rule's numbers or ``if_dead`` (whether a task that has failed for good holds up its
-value), a permit whose task does not run gets the new rule.
+*rule* of ``per``, such as a limit or a *debounce* (a wait in which a newer task may replace the holder). A deploy
+may change the rule's numbers, or ``if_dead`` (whether a task that has failed for good holds up its value). This
+file then has the ledger give the new rule to the permits whose tasks do not run.
 
 A holder that could start is usually on its way to a worker, or the first of its *line* (the waiting tasks of its
-value). But it can be stuck, and then its value would wait for ever or too long. The partition's former owner may
-have asked for the permit, and an earlier task may have joined the line since. The holder then stands behind a task
-that waits for its permit. Or the holder's debounce is over, but its row in the *store* of waiting tasks has a later
-time, from an older rule or a wrong clock. So the node takes a holder out of its line, or looks for it by id in the
-store if it is not in memory.
+value). But it can be stuck, and then its value would wait for ever or too long. In one case, the partition's former
+owner has asked for the permit, and an earlier task has joined the line since. The holder then waits behind that
+task, which waits for the holder's permit. In another case, the holder's debounce is over, but its row in the
+*store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes a holder out of
+its line, or looks for it by id in the store if it is not in memory.
 
 A *round* goes through all permits once, in *steps*.
 """
@@ -50,7 +50,8 @@ class ValueHolders:
     _store: Delays  # knows which tasks are in memory, or are due in the store and will be fetched anyway
 
     found: Mailbox[TaskSlice] = field(factory=Mailbox, init=False)
-    """Holders that were taken out of their lines. The caller must decide anew where they wait."""
+    """Holders that were taken out of their lines. The caller takes them from here, and decides anew whether each
+    can start or must wait."""
     changes: Mailbox[ChangeRule] = field(factory=Mailbox, init=False)
     """Commands for the node's next message to the ledger, which give permits their handler's new rule. If they are
     lost, the next round makes them again."""
@@ -60,8 +61,9 @@ class ValueHolders:
     """The permits that this round has not reached yet."""
     _sought: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
     """For each holder that this round has found overdue (``_could_go_on``): (when the node first looked for it,
-    when it last did), by the monotonic clock. The next look waits as long as these two lie apart. So the pauses
-    double, because most such holders are not lost, but run or wait for a worker."""
+    when it last did), by the monotonic clock. The pause before the next look is the difference of these two times,
+    so the pauses double. Rare looks are enough, because most such holders are not lost, but run or wait for a
+    worker."""
     _sought_before: dict[TaskId, tuple[int, int]] = field(factory=dict, init=False)
     """``_sought`` of the round before. ``_seek`` copies a holder's times from here. So a holder that is no longer
     overdue, or has lost its permit, is forgotten after one round."""
@@ -106,10 +108,10 @@ class ValueHolders:
         ]
 
     def _new_rule(self, permit: Permit) -> ValueRule | None:
-        """Returns the handler's present rule if the permit must get it, else None. It must if its task is not
-        running, and its rule differs from the handler's, but not in ``per``, ``ordered``, ``unique``, or whether it
-        debounces (``is_like``). While the ledger's rules are older than the version IN_TURNS_SINCE, it cannot make
-        that change."""
+        """Returns the handler's present rule if the permit must get it, else None. The permit must get it if its
+        task is not running, and the two rules differ but are alike (``is_like``): they agree in ``per``,
+        ``ordered`` and ``unique``, and both or neither debounce. The ledger can make that change only from its
+        version IN_TURNS_SINCE on."""
         info = self._lanes.handlers.get(permit.handler)
         if info is None or permit.is_running or self._ledger.version < IN_TURNS_SINCE:
             return None
@@ -118,8 +120,8 @@ class ValueHolders:
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
         """Whether the holder has had its permit for ``idle_ms``, and waits neither for a debounce nor for a limit.
-        A task that was *claimed* (granted to a node to run) under this permit counts even if the limit has no room,
-        because its own run may be what fills the limit."""
+        The limit is ignored if the task was *claimed* (granted to a node to run) under this permit, because its own
+        run may be what fills the limit."""
         now_ms = self._ledger.now_ms
         if permit.since_ms >= now_ms - self._settings.idle_ms or permit.debounce_left_ms(wall_ms, now_ms):
             return False
@@ -149,15 +151,15 @@ class ValueHolders:
                 self._lines.wake(line)
                 return
         if owned.partition != permit.partition or not self._store.is_in_hand(permit.partition, permit.offset):
-            # Have the next loads look for the holder in the store, by id. A row that waits for a time is fetched
-            # only if that time is at most the limit set here (wall clock).
+            # Have the next *loads* (reads of the store for lines) look for the holder by id. A row that waits for a
+            # time is fetched only if that time is at most the limit set here (wall clock).
             #
-            # With ``unique`` or ``debounce`` (``merges``), and unless the holder waits for a retry, a node has
-            # chosen the row's time, perhaps wrongly. So there is no limit (ALL).
+            # With ``unique`` or ``debounce`` (``merges``: one task runs in place of several), and unless the holder
+            # waits for a retry, a node has computed the row's time, perhaps wrongly. So there is no limit (ALL).
             #
             # Otherwise a retry's delay or a person may have chosen the time, and it must stay. So the limit is the
-            # end of the permit's debounce (``permit.due_ms``), plus the step to which rows' times are rounded up.
-            # Without a debounce that end is 0, so no such row is fetched.
+            # end of the permit's debounce (``permit.due_ms``), plus MOVE_STEP_MS, because rows' times are rounded
+            # up to a multiple of that. Without a debounce that end is 0, so no such row is fetched.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
             self._lines.has_met_rules = True  # while this is False, the node makes no loads for lines

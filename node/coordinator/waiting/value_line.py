@@ -2,22 +2,23 @@
 
 With ``per="customer"``, each customer is a *value*. A task may start only with a *permit* for its value, for which
 the node *asks* the *ledger* (the cluster's replicated record of tasks). The tasks of a value that have no permit
-yet are its *line*, in the order of their offsets in the *log*, the partition to which they were submitted.
+yet are its *line*, in the order of their offsets in one partition of the *log*, which has all submitted tasks.
 
 A line *lists* offsets. A listed task is *present* if the line has its message, and *absent* if not: it is elsewhere
 in the node, for example on its way to disk, or not read yet. A *piece* is some neighbouring tasks of one batch.
-Tasks ask only from the front of the list, and never past an absent one. An offset leaves the list in two ways: the
-ledger has dealt with its task (``finish``), or the line must look for it on disk again (``release``). So if any
-other part of the node delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it
+Tasks ask only from the front of the list, and never past an absent one. An offset leaves the list in two ways: its
+task has got a permit or needs none (``finish``), or the line must look for it on disk again (``release``). So if
+any other part of the node delays, misplaces or loses a task, the later ones wait for it. They cannot overtake it
 (docs/internals/order.md).
 
 Only the front of a long line is in memory. The rest is in the *store*, a table of waiting tasks beside the log,
 from which the line *loads* it. A task that waits in the store for a time or for other tasks has a *reservation* in
-its line, if it was submitted with ``ordered`` or ``debounce``. Later tasks may pass it only while it is known to be
-still waiting. After that it has its old place.
+its line, if it was submitted with ``ordered`` or ``debounce`` (a newer task replaces a waiting one). Later tasks
+may pass it only while it is known to be still waiting. When its wait is over, it stands in the line at its original
+offset.
 
 If very many tasks of one value come, listing each would take too long. So batches from the log that have only this
-value are kept whole, as the line's *overflow*. Nothing behind the first offset of the overflow may ask.
+value are kept whole, as the line's *overflow*. A task may ask only if its offset is below those of the overflow.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class InLine(msgspec.Struct, eq=False, gc=False):
     """Neighbouring tasks of one batch: this one, and usually tasks of other lines, too. They share one InLine. The
     key in ``ValueLine.tasks``, an offset, says which task is meant, and ``slices_of`` cuts it out."""
     rule: ValueRule
-    """The limits or the order that hold for each value: the handler's rule, or a stricter one in the message."""
+    """The limits or the order that apply to each value: the handler's rule, or a stricter one from the task's
+    message."""
 
 
 def slices_of(tasks: Iterable[tuple[int, InLine]]) -> Iterator[TaskSlice]:
@@ -93,8 +95,9 @@ def may_be_stale(permit: Permit, piece: TaskSlice, offset: int) -> bool:
     """Whether the permit that our replica of the ledger shows for the task at ``offset`` may be gone already.
 
     If a person cancels a task and retries it, the task loses its permit, and is appended to the log again. A
-    replica that lags still shows the permit, with the earlier offset. If the new copy used it, it would overtake
-    its line. There is no such risk if the replica was found to be up to date for this piece (``is_sure``)."""
+    replica that lags still shows the permit, with the earlier offset. If the new copy used that permit, it would
+    overtake the earlier tasks of its line. There is no such risk if the replica was found to be up to date for this
+    piece (``is_sure``)."""
     return (
         permit.rule.keeps_order
         and permit.partition == piece.partition
@@ -117,14 +120,15 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     still waiting. A task must be below this, too, to ask for a permit. UNKNOWN or 0: none is checked. ALL: all
     are."""
     active_ms: int
-    """When the line was made, or a task of it last got a permit, or was told that it needs none (monotonic clock).
-    After the setting ``idle_ms`` the line is *idle*, and may have to leave the memory. One that is queued to ask
-    usually stays longer (READY_IDLE in value_cache.py)."""
+    """When the line was made, or the ledger last gave one of its tasks a permit, or answered that the task needs
+    none (monotonic clock). When the setting ``idle_ms`` has passed since then, the line is *idle*, and may have to
+    leave the memory. A line that is queued to ask usually stays longer (READY_IDLE in value_cache.py)."""
     tasks: dict[int, InLine | None] = {}
     """The listed tasks, by offset. None: the task is absent, for example on its way to the store."""
     overflow: list[InLine] = []
     """Batches that have only this value, in the order of their offsets. Tasks are taken from the front, so the
-    first entry may be only the rest of a batch. Their offsets enter ``tasks`` only then."""
+    first entry may be only the rest of a batch. A task's offset enters ``tasks`` when the task is taken from
+    here."""
     count: int = 0
     """How many tasks are present. The overflow does not count."""
     end: int = 0
@@ -208,8 +212,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
     def extends_overflow(self, entry: InLine, long: int) -> bool:
         """Tries to add a batch to the overflow, and returns whether it did.
 
-        It does if the batch lies behind all tasks of the line, and the line is long: it has an overflow, lists at
-        least ``long`` tasks, or has some of its tasks only in the store."""
+        It does if the batch's offsets are above all that the line has had (``end``), and the line is long: it has
+        an overflow, lists at least ``long`` tasks, or has some of its tasks only in the store."""
         is_long = self.overflow or len(self.tasks) >= long or UNKNOWN < self.known_to < self.end
         if not is_long or entry.piece.offset < self.end:
             return False
@@ -218,8 +222,8 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         return True
 
     def list_overflow(self, most: int) -> InLine:
-        """Takes up to ``most`` tasks from the overflow's first batch, and returns them. They are listed as absent,
-        unless a load has brought them already."""
+        """Takes up to ``most`` tasks from the overflow's first batch, and returns them as one InLine. They are
+        listed as absent, unless a load has made them present already."""
         first = self.overflow.pop(0)
         if (piece := first.piece).count > most:
             self.overflow.insert(0, InLine(piece.part(most, piece.count - most), first.rule))
@@ -274,11 +278,11 @@ def _kind_of(entry: InLine) -> object:
 
     An id is a number, or 16 bytes (``is_keyed``: the hash of an idempotency key, or random). The node sends the two
     kinds to the ledger in separate commands, which may lose the order between them. With a debounce, each task
-    replaces the one that asked before it, so an older task could replace a newer one. There the two kinds must not
-    ask together.
+    replaces the one that asked before it, so an older task could replace a newer one. So with a debounce, the two
+    kinds must not ask together.
 
-    Each queue has its own bound on permits, so tasks of different queues ask apart. With ``unique`` they need not,
-    because only the first task takes a permit, and the others are merged into it."""
+    Each queue has its own bound on permits, so tasks of different queues ask apart. With the option ``unique`` they
+    may ask together, because only the first task takes a permit, and runs in place of the others."""
     rule = entry.rule
     batch = entry.piece.batch
     return rule, batch.handler, bool(rule.unique) or batch.queue, rule.debounce_ms and is_keyed(entry.piece)

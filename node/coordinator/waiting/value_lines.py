@@ -102,10 +102,10 @@ class OwnedLines(msgspec.Struct, eq=False):
     loading: dict[int, ValueLine] | None = None
     """The lines of the load that is under way, by their short hash. None: no load is under way."""
     missed: dict[bytes, int] = {}
-    """By key: the offset from which a line must not take the running load as complete, and so must load again. It
-    is the lowest offset of a task that went to the store during the load, which may have missed it; or of a task
-    that the load has found beyond what this node has read of the log (see ``found_ahead_to``). Emptied once the
-    load's answer is handled."""
+    """By key: the offset from which a line must load again after the running load. It is the lowest offset of two
+    kinds of tasks: those that went to the store during the load, so that the load may have missed them; and those
+    that the load has found beyond what this node has read of the log (see ``found_ahead_to``). The dict is emptied
+    once the load's answer is handled."""
     writing: dict[TaskSlice, bytes] = {}
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
@@ -114,8 +114,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     may be missing here while it asks for a permit, or its tasks are written to the store."""
     found_ahead_to: int = 0
     """A former owner may have stored the later tasks of a line, while the first ones are only in the log. So a load
-    may find tasks at offsets to which this node has not read yet. They wait until it has. This offset is above all
-    such tasks; 0: none was found."""
+    may find tasks at offsets to which this node has not read yet. Such tasks wait until the node has read that far.
+    This offset is above all of them; 0: none was found."""
     finds_rows: bool = True
     """Whether the last load found more than 16 pieces (a quarter of LINES_MAX in
     node/coordinator/waiting/value_loads.py); True before the first load. If not, loads are cheap, and the next one
@@ -124,7 +124,7 @@ class OwnedLines(msgspec.Struct, eq=False):
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
     the store, by id. If a task's row waits for a time, it is fetched and made due only if that time (wall clock) is
-    at most the number beside the id, which node/coordinator/waiting/value_holders.py sets:
+    at most the task's value in this dict, which node/coordinator/waiting/value_holders.py sets:
 
     - ALL (no limit) with ``unique`` or ``debounce``, unless the task waits for a retry. A node has then computed
       the row's time from the rule, perhaps from an older rule or with a wrong clock.
@@ -144,8 +144,9 @@ class OwnedLines(msgspec.Struct, eq=False):
 @define(eq=False, slots=False)
 class ValueLines:
     _settings: ValueSettings
-    """Says when a piece may join an overflow: it has at least ``overflow_row`` tasks, and lies behind all tasks of
-    a long line. That is one that lists ``line_tasks`` tasks, has an overflow, or has tasks only in the store."""
+    """Says when a piece may join an overflow: it has at least ``overflow_row`` tasks, and its offsets are above all
+    those of a long line. A line is long if it lists at least ``line_tasks`` tasks, has an overflow, or has tasks
+    only in the store."""
     _ledger: LedgerReads
     _partitions: Partitions  # the partitions that this node owns
     _dependents: Dependents  # knows whether a task in the store still waits for other tasks
@@ -157,8 +158,8 @@ class ValueLines:
     """Holds an ordered or debounced line back while its value may have an earlier task that the line does not list,
     usually in another partition."""
     former: FormerTurns
-    """A deploy that changes a rule may give a value a new key. This holds an ordered line back while an earlier
-    task of its value still has a permit under the former key."""
+    """A deploy that changes a rule may give a value a new key. This object holds an ordered line back while an
+    earlier task of its value still has a permit under the former key."""
 
     has_met_rules = False
     """Most applications have no handler with ``per``. So the coordinator skips most work on lines until this node
@@ -187,9 +188,9 @@ class ValueLines:
     same order share one line for each value, so a line can span queues. If only some of those are paused,
     value_cache.py checks whether a line that waits for a paused one now has its next task in another."""
     ending: Mapping[bytes, int] = field(factory=dict, init=False)
-    """While the next proposal to the ledger is put together: for each value's key, how many permits it will
-    free by reporting that their tasks have succeeded. So a task can ask for its permit in the proposal that ends
-    the task before it."""
+    """For each value's key: how many of its permits the next proposal will free, by reporting that their tasks have
+    succeeded. So a task can ask for its permit in the proposal that ends the task before it. Empty except while
+    that proposal is put together."""
 
     def assign(self) -> None:
         """Forgets the lines of partitions that are not ours any more. Their next owner reads or loads them."""
@@ -250,13 +251,14 @@ class ValueLines:
         holders = []
         entry = InLine(piece, rule)
         # A large batch of one value may join its line's overflow as a whole, so that a flood costs no work for each
-        # task. Not a piece from the store: an overflow is for tasks that are not stored yet. Not one with large
-        # arguments (``piece.weight``): ``ValueCache`` frees their memory only if they are listed. Not one that has
-        # a task with a permit: the caller must get that task back.
+        # task. ``is_run``: the piece is such a batch. A piece from the store may not join, because an overflow is
+        # for tasks that are not stored yet. Nor may one with large arguments (``piece.weight``), because
+        # ``ValueCache`` frees their memory only if they are listed. Nor may one that has a task with a permit,
+        # because the caller must get that task back.
         is_run = self._settings.overflow_row <= piece.count == keys.count(keys[0]) and self.may_store
         if is_run and not (piece.row or piece.weight or any(permits)):
             line = self.open(owned, keys[0])
-            if line.extends_overflow(entry, self._settings.line_tasks):  # no step for each task of a flood
+            if line.extends_overflow(entry, self._settings.line_tasks):
                 self._count_overflow(line, piece, 1)
                 return []
         self.entered += piece.count
@@ -333,7 +335,8 @@ class ValueLines:
 
     def take_all(self) -> list[TaskSlice]:
         """Makes all present tasks absent and returns them, so that the caller can sort them into lines anew after
-        the handlers' rules may have changed. Overflows stay, because ``use_overflow`` checks their rule later."""
+        the handlers' rules may have changed. It also wakes all lines, and asks for sweeps. Overflows stay, because
+        ``use_overflow`` checks their rule later."""
         self.freed(None)
         return [piece for line in self.all() for piece in slices_of(self.take(line, [*line.present()]))]
 
@@ -344,8 +347,8 @@ class ValueLines:
 
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
         """Sends tasks that the line lists as absent to the store, under the line's short hash, which is even. If
-        they are so old that the ledger may have forgotten an earlier run, 1 is added. Such a task is later put in
-        doubt, and not simply started."""
+        they are so old that the ledger may have forgotten an earlier run, 1 is added to the hash. The node later
+        treats such a task as *in doubt* (it may have taken effect), and does not simply start it."""
         for piece in pieces:
             may_have_run = self._partitions.may_have_run(piece)
             if self._store.until_admitted(piece, line.short_hash + may_have_run):
@@ -461,8 +464,8 @@ class ValueLines:
 
     def free(self, line: ValueLine, head: InLine) -> int:
         """Returns how many permits are free for the line, whose first task is ``head``. With ``unique`` or
-        ``debounce`` it is at most 1, and then any number of tasks may ask. It is 0 while ``former`` or ``strays``
-        holds the line back."""
+        ``debounce`` the result is at most 1, and 1 lets any number of tasks ask, because they are merged. The
+        result is 0 while ``former`` or ``strays`` holds the line back."""
         values = self._ledger.values
         # Usually the line may count on the permits that the same proposal frees (``ending``). Not if it is
         # overtaking an earlier task that waits for a time or for other tasks (``line.passed``). That earlier task
@@ -473,14 +476,15 @@ class ValueLines:
             return 0
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):
             return 0
-        # Even if no permit is free, the head may have one: a former owner of the partition may have asked for it
-        # since this node put the head into the line.
+        # Even if no permit is free, the head may have one already, which counts as 1 here. A former owner of the
+        # partition may have asked for it since this node put the head into the line.
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
         """With ``debounce``, a newer task replaces the one that has the permit. Returns whether that may happen
         soon: the permit's task can still be replaced (``is_open``), the longest wait (``debounce_max_ms``) is not
-        over, and the value's line is in memory and knows of further tasks, there or perhaps in the store."""
+        over, and the value's line is in memory, and has further tasks, is asking for a permit, or knows that the
+        store may have some."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False
@@ -495,8 +499,8 @@ class ValueLines:
         permit = values.open_permit(line.key) if head.rule.merges else None
         # ``adds``: whether the head counts as needing a permit of its own. Usually it does not if it would be
         # merged with a task that has one (``permit``). A debounced head takes that permit over. But each queue has
-        # a bound on permits whose tasks have not started (``merging_max``). So if the permit counts for another
-        # queue, the head needs room in its own, as for a new permit.
+        # a bound on permits whose tasks have not started (``merging_max``). So if the permit counts towards another
+        # queue's bound, the head needs room under its own queue's bound, as for a new permit.
         adds = permit is None or (
             head.rule.debounce_ms > 0 and values.unclaimed_queues.get(permit.id, batch.queue) != batch.queue
         )

@@ -10,9 +10,9 @@ hashes of one handler, or of handlers that share an order, lie in one range. A *
 and loads the first tasks of each hash.
 
 A load may bring a task at an offset to which this node has not read the log yet. Its line must wait for that read.
-The partition's former owner may have stored the later tasks of a line, and lost the first ones with its memory, so
-those are only in the log. A row beyond the end of the log is the exception, because no read will reach it. Such
-rows are left when Kafka's topic is created again.
+The partition's former owner may have stored the later tasks of a line, while it had the first ones only in memory.
+Those must now be read from the log again. A row beyond the end of the log is the exception, because no read will
+reach it. Such rows are left when Kafka's topic is created again.
 
 A line also stops before a row whose encryption key is missing. That row holds back no line with another hash.
 """
@@ -93,8 +93,9 @@ class ValueLoads:
         return self._absent_ms if any(owned.incomplete for owned in self._running()) else None
 
     def longest_absent(self) -> Iterator[tuple[int, int]]:
-        """Yields (partition, offset of its first absent task), if this node has read the log past that offset.
-        node/views/attention/stalls.py uses it to tell people of a task that the node has lost track of."""
+        """Yields (partition, the lowest offset of an absent task in its ``incomplete`` lines), if this node has
+        read the log past that offset. node/views/attention/stalls.py uses it to tell people of a task that the node
+        has lost track of."""
         for owned in self._running():
             offset = min((next(line.absent(), ALL) for line in owned.incomplete.values()), default=ALL)
             if offset < self._partitions.read_to(owned.partition):
@@ -143,9 +144,10 @@ class ValueLoads:
 
         A submitter that does not know the handler's ``per``, such as another Kafka producer, may put a value's
         tasks into any partition. If that may have happened, a line of ordered or debounced tasks waits until all
-        partitions were searched for earlier tasks of its value (strays.py). Further lines would take time from that
-        search. And when it ends, all want a permit at once. If they filled the ``ready_max`` places for such lines,
-        all later ones would go to the store. So only a small part of that number may wait."""
+        partitions were searched for earlier tasks of its value (strays.py). Making further lines would take time
+        from that search. And when it ends, all these lines want a permit at once. Only ``ready_max`` lines may wait
+        in memory to ask for one, and all later lines would go to the store. So only a small part of that number may
+        wait for the search."""
         return len(self._lines.strays.awaiting_search(partition)) > self._settings.ready_max // 16
 
     def found(self, partition: int, short_hash: int) -> None:
@@ -205,13 +207,13 @@ class ValueLoads:
                 continue
             # The sweep pauses unless each (handler, queue) in ``crowded`` has room now. These are the pairs whose
             # lines have ever lacked room in memory. Usually there is room while fewer than ``ready_max`` lines wait
-            # to ask for a permit. ``heavy`` is set if, since the last step, the latest line without room had large
-            # arguments while memory for those was short. Then there is room only while no line waits and no permit
-            # is unused.
+            # to ask for a permit. A pair's flag ``heavy`` says that its latest line without room had large
+            # arguments, and that memory for those was short. Then the pair has room only while none of its lines
+            # waits, and none of its tasks has an unused permit. Each step clears the flags.
             #
-            # The True counts only the lines whose next task needs a permit of its own. The other lines do not pile
-            # up: their task is merged with one that has a permit (``unique``, ``debounce``), so they can ask at
-            # once.
+            # With the argument True, ``has_room`` counts only the lines whose next task needs a permit of its own.
+            # The other lines do not pile up: their task is merged with one that has a permit (``unique``,
+            # ``debounce``), so they can ask at once.
             if not all(
                 has_room((owned.partition, *names, True), heavy)
                 for names, heavy in hash_range.crowded.items()
@@ -221,7 +223,7 @@ class ValueLoads:
                 self._crowded_sweep_ms = now_ms + CROWDED_SWEEP_MS
                 # Move this partition to the end, so that the next such step goes to another. If queues share
                 # partitions, a paused queue's lines may leave all partitions without room until it is resumed, and
-                # the first would get every step.
+                # the first partition would get every step.
                 self._lines.owned[owned.partition] = self._lines.owned.pop(owned.partition)
             hash_range.crowded = dict.fromkeys(hash_range.crowded, False)
             owned.hash_ranges[first] = owned.hash_ranges.pop(first)  # the hash ranges take turns
@@ -231,9 +233,9 @@ class ValueLoads:
     def loaded(
         self, event: LinesLoaded, found: list[TaskSlice], sort: Callable[[list[TaskSlice]], None]
     ) -> None:
-        """Takes the answer to a load. ``found``: its tasks. ``sort`` gets those of them that need not wait for a
-        read of the log: this node has read all before them, or they lie beyond the log's end. It must put each into
-        the line of its value, or list it as absent.
+        """Takes the answer to a load. ``found``: its tasks. ``sort`` is called with those tasks that need not wait
+        for a read of the log: this node has read the log up to them, or they lie beyond its end. ``sort`` must put
+        each into the line of its value, or list it as absent.
 
         An ordered or debounced task may wait in the store for other tasks (``after``). Later tasks of its line may
         pass it only while it really still waits. So if the load has met such a task (``event.has_dependents``), the
@@ -292,7 +294,8 @@ class ValueLoads:
         cleared_to, reservations = event.reserved.get(line.short_hash, (ALL, ()))
         passed = []
         for each in reservations:
-            # The short hash may be shared with another value. The tag tells them apart.
+            # Another value may have the same short hash. A reservation's ``tag``, a further part of its value's
+            # key, tells the two apart.
             is_ours = each.tag == tag_of(line.key)
             row = part_of(each.row, each.offset, 1)
             if row.reason is WaitsFor.VALUE:
@@ -302,9 +305,10 @@ class ValueLoads:
                     # its offset.
                     known_to = min(known_to, each.offset)
             elif self._lines.is_waiting(each) or event.load.until_ms < each.row.due_ms < WHEN_RESUMED_MS:
-                # At the load it still waited, for its time or for other tasks. Before the line asks for a permit,
-                # it checks both kinds of wait anew, and loads again if one may be over. ``until_ms`` is the time of
-                # the load. Due times from WHEN_RESUMED_MS on are no real times, but stand for other waits.
+                # At the time of the load, the task still waited, for its time or for other tasks. Before the line
+                # asks for a permit, the line checks both kinds of wait anew, and loads again if one may be over.
+                # ``until_ms`` is the time of the load (wall clock). Due times from WHEN_RESUMED_MS on are no real
+                # times, but stand for other waits.
                 passed.append(each)
             elif is_ours:
                 self._store.hurry(each.row)
@@ -314,8 +318,9 @@ class ValueLoads:
         line.cleared_to = min(cleared_to, missed)
 
     def _swept(self, owned: OwnedLines, hash_range: HashRange, event: LinesLoaded) -> None:
-        """Ends a step of a sweep. A hash is *long* if the step has not read all its rows. Such a hash is read whole
-        once. Later sweeps bring back, by their keys, those of its lines that have left the memory since."""
+        """Ends a step of a sweep. A hash is *long* if the step has not read all its rows. All rows of such a hash
+        are read once (``_read_whole``). From then on, ``long_hashes`` collects the keys of its lines that leave the
+        memory, and the next sweep brings these lines back."""
         for short_hash, end in event.swept.items():
             if short_hash in hash_range.long_hashes:
                 for key in hash_range.long_hashes.pop(short_hash):

@@ -1,13 +1,13 @@
 """Moves the overflows of long lines (value_line.py) to the store, in the background (no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. If very many of them come, they fill
-whole batches. These wait in the line as they were read, as its *overflow*, so the node soon reaches the other
-values behind them. A line takes tasks from its overflow when it needs them. The rest must go to the *store*, a
-table of waiting tasks beside the log. Until then they hold back the partition's committed offset, at which its next
-owner would begin to read.
+whole batches. The line keeps such batches whole, as its *overflow*. That is quick, so the node soon reads the other
+values' tasks that follow in the log. A line takes tasks from its overflow when it needs them. The rest must go to
+the *store*, a table of waiting tasks beside the log. Until then they hold back the partition's committed offset, at
+which its next owner would begin to read.
 
-On Kafka the store needs a copy of each task, which every node indexes. That is much slower than reading, so only a
-few tasks go at a time, unless the overflows take too much memory.
+On Kafka, storing a task means writing a copy of it, which every node adds to its own index. That is much slower
+than reading the log, so only a few tasks go at a time, unless the overflows take too much memory.
 """
 
 from __future__ import annotations

@@ -2,10 +2,12 @@
 the coordinator does not call them itself. It returns a LoadLines, which its node answers with ``load_lines``.
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store* is a table beside the log,
-sorted by due time. In place of a due time, the rows of a line have a short hash of its value (``when_admitted`` in
-oncekeeper/log/delay_port.py, and ``WaitRow.line``). So the store returns them by their offsets, which is the order
-of the line. That hash is even. The odd number after it marks tasks that may have run so long ago that the cluster
-has forgotten it, so that they are treated as possibly run, and not as new.
+sorted by due time. One *row* holds one or more tasks with consecutive offsets in the log. In place of a due time,
+the rows of a line have a short hash of its value (``when_admitted`` in oncekeeper/log/delay_port.py, and
+``WaitRow.line``). So the store returns them by their offsets, which is the order of the line.
+
+That hash is even. Very old tasks are stored under the hash plus 1. They may have run so long ago that the cluster
+has forgotten it, so the node must not treat them as new.
 
 A *sweep* goes through a range of hashes, and reads the first tasks of each, to find lines that are not in memory.
 A *reservation* keeps the place of an ordered task in its line, while it waits for a time or for other tasks.
@@ -29,9 +31,9 @@ _offset_of = attrgetter("offset")
 
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     """Answers a LoadLines: reads the next tasks of its lines, their reservations, and one step of its sweep. It
-    also looks by id for the ``holders``: tasks that have a permit to run, but are not in memory. A holder's row
-    that waits for a time is wanted only if it is due by the time beside the id (wall clock). One that waits for a
-    paused queue or for room in memory is never wanted, and any other always.
+    also looks by id for ``load.holders``: tasks that have a permit to run, but are not in memory. Each is a pair
+    (id, ``until_ms``). If the task's row waits for a time, it is fetched only if it is due by ``until_ms`` (wall
+    clock). A row that waits for a paused queue or for room in memory is never fetched. All other rows are.
 
     An offset that says how far a line was read is exclusive. ALL means that the line has no further row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
@@ -49,7 +51,7 @@ def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
             rows += some
     rows.sort(key=_offset_of)
     found, count = fetch_page(store, rows) if rows else ([], 0)
-    for row in rows[count:]:  # these exceeded the bytes of one page, and are left for a later load
+    for row in rows[count:]:  # these exceeded the byte limit of one fetch, and are left for a later load
         ends[row.line] = min(ends[row.line], row.offset)
     reserved = {
         short_hash: (
@@ -81,13 +83,13 @@ def _rows(store: WaitReads, partition: int, first: tuple[int, int], last: int, l
 def _sweep(
     store: WaitReads, load: LoadLines, first: int, last: int
 ) -> tuple[FetchedRows, dict[int, int], int | None]:
-    """Makes one step of a sweep over the hashes from ``first`` to ``last``. Returns the first tasks of each hash,
-    for each hash the offset up to which these are all its tasks, and the hash with which to go on (None: the sweep
-    is over). Hashes are even, so the next one is 2 higher."""
+    """Makes one step of a sweep over the hashes from ``first`` to ``last``. Returns three things: the first tasks
+    of each hash; by hash, the offset below which these are all its tasks; and the hash with which to go on (None:
+    the sweep is over). Hashes are even, so the next one is 2 higher."""
     page = _rows(store, load.partition, (first, 0), last, load.rows_max + 1)
-    # ``cut``: the hash within whose rows a full page may have ended. A line's rows under its even number all come
-    # before those under its odd number, so an unread row may have any offset. Therefore that line counts as read
-    # only up to offset 0, and must be loaded by itself.
+    # ``cut``: if the page is full, its last hash, which may have further rows; else None. A line's rows under its
+    # even number all come before those under its odd number, so an unread row may have any offset. Therefore that
+    # line counts as read only up to offset 0, and must be loaded by itself.
     cut = page[-1].line if len(page) > load.rows_max else None
     rows = []
     ends = {}
@@ -96,14 +98,14 @@ def _sweep(
         ends[short_hash] = 0 if short_hash == cut else end
         rows += some
     found, count = fetch_page(store, rows) if rows else ([], 0)
-    if count < len(rows):  # the messages exceeded the bytes of one page, so the step ends earlier
+    if count < len(rows):  # the messages exceeded the byte limit of one fetch, so the step ends earlier
         cut = rows[count - 1].line
         ends = {short_hash: end for short_hash, end in ends.items() if short_hash < cut} | {cut: 0}
     return found, ends, None if cut is None or cut + 2 > last else cut + 2
 
 
 def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list[WaitRow], int]:
-    """Returns a line's rows from the wanted offset on, and the offset up to which it has no others."""
+    """Returns a line's rows from the wanted offset on, and the offset below which these are all such rows."""
     short_hash = wanted.short_hash
     offset = wanted.offset
     limit = wanted.tasks_max + 1
@@ -113,7 +115,9 @@ def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list
     )
     end = min([some[-1].end for some in (even, odd) if len(some) == limit], default=ALL)
     rows = [row for row in (*even, *odd) if row.offset < end]
-    if offset and offset not in map(_offset_of, rows):  # the first task may be in the middle of a row
+    # ``_rows`` misses a row that begins before ``offset`` and reaches past it. ``standing`` finds rows by the
+    # offsets that they cover, and returns only the part from ``offset`` on.
+    if offset and offset not in map(_offset_of, rows):
         for row in store.standing(LogPosition(partition, offset, limit))[:1]:
             if row.offset == offset and row.line == short_hash:
                 rows.append(row)
@@ -122,7 +126,8 @@ def _of_line(store: WaitReads, partition: int, wanted: LineWanted) -> tuple[list
 
 def _first_tasks(rows: Sequence[WaitRow], end: int, count: int) -> tuple[list[WaitRow], int]:
     """Returns the rows of the first ``count`` tasks, and the offset below which these are all tasks of the line.
-    ``end`` is the offset below which ``rows`` is complete, and is returned if all of them fit."""
+    ``end`` is the offset below which ``rows`` is complete, and is returned if ``rows`` has at most ``count``
+    tasks."""
     first: list[WaitRow] = []
     for row in sorted(rows, key=_offset_of):
         if row.count > count:
