@@ -34,8 +34,8 @@ from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base.slices import JoinedSlice, TaskSlice
 
 WINDOW_MS = 50
-"""A task joins a slice if it was appended to the log (at ``stored_ms``) within this time of the slice's first task.
-For tasks from the store, the time of the submit counts instead."""
+"""How far a task's ``stored_ms`` may be from that of the slice's first task (but see AGE_PART). ``stored_ms`` is
+when the task was appended to the log; for a task from the store, when it was submitted."""
 AGE_PART = 8
 """Widens WINDOW_MS for an old backlog: the window is the age of the slice's first task divided by this, if that is
 longer. So a task that has waited for 8 s is joined with those of the next second."""

@@ -67,8 +67,8 @@ class MovedKeys:
         twins gather in ``_unasked``, and share the next question."""
 
     def repeats(self, piece: TaskSlice, fence: int, attempt: int, info: HandlerInfo) -> list[tuple[int, str]]:
-        """Divides the tasks of a claim, in order, into (count, why they must wait for a person). The reason is ""
-        for those that may run."""
+        """Divides the tasks of a claim, in order, into (how many in a row, why they must wait for a person). The
+        reason is "" for those that may run."""
         twins = self._earlier_twins(piece, fence, attempt, info)
         if not twins:
             return [(piece.count, "")]
@@ -119,9 +119,9 @@ class MovedKeys:
         for queue in queues:
             twin = keyed_id(queue, key)
             known = self._ledger.describe(twin)
-            # ``known.attempt`` is 1 for an unknown id, until the first attempt is over, and again after a person's
-            # retry. It is 0 for a task that was executed, cancelled or merged. A task that has failed for good
-            # ("dead") keeps the number of its last attempt.
+            # ``known.attempt`` is 1 until a task's first attempt is over, also if the ledger does not know the id.
+            # A person's retry sets it to 1 again. It is 0 for a task that was executed, cancelled or merged. A task
+            # that has failed for good ("dead") keeps the number of its last attempt.
             if known.attempt != 1 or known.state == "dead":
                 yield Twin(twin, queue)  # it has ended, or has had an attempt
             elif known.state in ("claimed", "suspect") and (known.fence, twin) < (fence, task_id):
@@ -131,9 +131,9 @@ class MovedKeys:
         """Returns the queues that the handler uses on purpose at the same time as the queue ``own``. The handler
         has not moved from these, so twins there are ignored.
 
-        An application may take the queue from its environment, as with one queue for each region. That is assumed
-        if each of the two queues is declared by a live node or remote worker that does not *serve* the other queue
-        (is not set up to run its tasks)."""
+        An application may take the queue from its environment, as with one queue for each region. This is assumed
+        for two queues if each is declared by a live node or remote worker that is not set up to *serve* (run the
+        tasks of) the other."""
         homes = list(self._homes(handler))
         served_with_own = [served for queue, served in homes if queue == own]
         return {

@@ -9,10 +9,10 @@ registration of a node (*session*) or of a remote worker (*lease*); the field ``
 A holder that has gone silent is *absent* while its tasks may still run, each for an extra time that its claim
 allows (its *grace*).
 
-A *suspect* is a task in doubt, and *testimony* is its holder's report on it. A task's *value* is the arguments that
-its handler's option ``per`` names, such as one customer, and the task needs a *permit* under that value's limits.
-Of *merged* tasks one runs, and *stands for* the others: the first with the option ``unique``, the last with
-``debounce``.
+A *suspect* is a task *in doubt*: nobody knows whether it took effect. *Testimony* is its holder's report on it. A
+task's *value* is the arguments that its handler's option ``per`` names, such as one customer, and the task needs a
+*permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others: the first with the
+option ``unique``, the last with ``debounce``.
 
 These fields mean the same wherever they occur:
 
@@ -72,11 +72,11 @@ class ReachChanged(msgspec.Struct, frozen=True, array_like=True, tag="rc"):
 
 
 class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
-    """The claims of these tasks have become suspects: nobody knows whether the tasks took effect."""
+    """These tasks have become suspects, because their claim has ended without a known result."""
 
     ids: Ids
     fence: int
-    node: str  # the node that had the claim
+    node: str  # the node or remote worker that had the claim
     incarnation: int
     why: str
     """"left", "lapsed" or "replaced", as in SessionClosed. But "lapsed" may also mean that only this claim's grace
@@ -115,11 +115,10 @@ class Freed(msgspec.Struct, frozen=True, array_like=True, tag="fr"):
     """These tasks wait for an attempt again, or their wait was ended early. A task whose retry has a delay can be
     claimed only after that, and no event tells when the delay runs out. A task that was cancelled during its
     attempt may be named, too, although it is cancelled now (``Deleted``). If a task's message was *parked* (stored
-    apart, for a person), the leader appends it to the task log again on this event.
+    apart while it waited for a person), the leader appends it to the task log again on this event.
 
-    A wait is ended early by the command ``Hold`` with ``hold_ms`` 0. ``Hold`` keeps a task from being claimed while
-    a person changes its due time. With 0, it ends that wait, and also a retry's delay, so that the new due time
-    decides."""
+    The command ``Hold`` keeps a task from being claimed while a person changes its due time. A second ``Hold``,
+    with ``hold_ms`` 0, then ends that wait early, and also a retry's delay, so that the new due time decides."""
 
     ids: Ids
 
@@ -158,13 +157,14 @@ class QueueChanged(msgspec.Struct, frozen=True, array_like=True, tag="qc"):
 class LimitChanged(msgspec.Struct, frozen=True, array_like=True, tag="li"):
     """Tells nodes to look again at what a limit allows, for one of two reasons. The limit of this queue or handler
     was set, changed or removed; a queue's share of the workers is part of its limit. Or a claim that counted
-    towards the limit has closed, while a node waits for the limit to allow more tasks."""
+    towards the limit has ended, while a node waits for the limit to allow more tasks."""
 
     scope: str  # "queue:NAME" or "handler:NAME"
 
 
 class ValuesFreed(msgspec.Struct, frozen=True, array_like=True, tag="vf"):
-    """These values may have room for another permit or start now, or a permit of theirs has got a new rule."""
+    """The limits of these values may now allow another permit or another start. Or one of their permits has got a
+    new rule (the handler's limits) after a deploy."""
 
     keys: tuple[bytes, ...]
     """For each value, a 16-byte hash of the value and its handler's name. With the option ``ordered`` (the tasks of

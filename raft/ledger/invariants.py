@@ -74,8 +74,8 @@ def check_invariants(state: LedgerState) -> None:
         is_kept = all(not isinstance(value, Cancelled | None) for _, value in state.states.spans(ids))
         _require(is_kept, f"{ids} is new, executed or cancelled, and expires from {from_ms}")
     # ``stopped`` has the tasks that were cancelled while they ran, and ``last_attempts`` those that may finish
-    # their attempt but get no further one. Both tables name who has cancelled. An id must leave them as soon as the
-    # task is neither claimed nor a suspect.
+    # their attempt but get no further one. Both tables say who cancelled the task. An id must leave them as soon as
+    # the task is neither claimed nor a suspect.
     for ids, by in (*state.stopped.items(), *state.steering.last_attempts.items()):
         values = [value for _, value in state.states.spans(ids)]
         at_work = all(isinstance(value, OpenClaim | Suspect) for value in values)
@@ -144,7 +144,8 @@ def _check_sessions(state: LedgerState) -> None:
 
 
 def _check_leases(state: LedgerState) -> None:
-    # A lease's ``node`` is the name of its worker, and its ``code`` is a digest of that worker's handlers.
+    # A lease's ``node`` is the name of its worker, and its ``code`` is a digest of that worker's handlers and
+    # allowed queues.
     by_name = {lease.node: number for number, lease in state.leases.items()}
     _require(
         state.lease_of == by_name and len(by_name) == len(state.leases), "a worker has one lease at most"
@@ -160,9 +161,9 @@ def _check_schedules(state: LedgerState) -> None:
     """A deleted schedule may be kept as a whole (*set aside*), in case the version of the application (*code*) that
     declared it comes back. Otherwise the ledger must drop its *overlap* (whether its tasks may run side by side)
     and its *leaps* (notes of recent clock jumps and long gaps). Only its *era* stays: a number that goes into its
-    tasks' ids. It grows when the wall clock was set back, so that due times fire again. Without the era, a new
-    schedule of that name could reuse ids. A *firing* is a due time whose task was decided, but may not be in the
-    task log yet."""
+    tasks' ids. It grows when the wall clock was set back so far that past due times fire again. Without the era, a
+    new schedule of that name could reuse ids. A *firing* is a due time whose task was decided, but may not be in
+    the task log yet."""
     for name, schedule in state.schedules.items():
         _require(schedule.revision <= state.index, f"schedule {name} is from after index {state.index}")
         _require(schedule.fired_ms >= 0 and schedule.since_ms >= 0, f"schedule {name} has no times")

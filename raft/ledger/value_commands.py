@@ -34,9 +34,9 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     dead letter, or a suspect that waits for a person, gets that permit even if none is free. For any other suspect,
     the answer is LIMITED if none is free.
 
-    A debounced task may ask late, as after a delay, when a newer task of its value has overtaken it. It gets
-    EXECUTED if the newer one has run. It gets HELD (ask again) if the newer one was cancelled while it ran, and
-    nobody knows yet whether that one counts as executed."""
+    A debounced task may ask late, for example after a delay, so that a newer task of its value has overtaken it. It
+    gets EXECUTED if the newer one has run. It gets HELD (ask again) if the newer one was cancelled while it ran,
+    and nobody knows yet whether that one counts as executed."""
 
     ids: Ids
     handler: str
@@ -49,7 +49,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log. A recovery also asks for permits for tasks that
     wait for a person, and so are stored outside of the partitions. It names the offset 0 for these. ``partition``
-    then only says that the node which owns this partition looks after their permits."""
+    then only chooses the node that looks after their permits: that partition's owner."""
     times_ms: tuple[int, ...] = ()
     """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
     a wait for other tasks (wall clock). The debounce counts from this time."""
@@ -71,11 +71,11 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     0: never, or the rule does not merge. The ledger needs it only with ``unique``: a task must not be merged into
     one that has expired, or will expire before its retry. Version 8."""
     fingerprints: tuple[bytes, ...] | None = None
-    """The task log may have several submits of one id, and only the first that asks may run. So this has a checksum
-    of each task's handler, arguments and some options. The answer is STALE if the ledger has stored another
-    checksum for that id. If the tuple or a task's checksum is empty, the node has computed none: the answer is
-    STALE if the ledger has any for the id. None: nothing is compared, because the log has only one submit of each
-    id, or a recovery asks. Version 8."""
+    """The task log may have several submits of one id, and only the first that reaches the ledger may run. So this
+    has a checksum of each task's handler, arguments and some options. The answer is STALE if the ledger has stored
+    another checksum for that id. If the tuple or a task's checksum is empty, the node has computed none: the answer
+    is STALE if the ledger has any for the id. None: nothing is compared, because the log has only one submit of
+    each id, or a recovery asks. Version 8."""
 
 
 class ChangeRule(msgspec.Struct, frozen=True, array_like=True, tag="CU"):
@@ -92,8 +92,8 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
     """The ordered or debounced tasks of one value belong into one partition of the task log. A *stray* is such a
     task that may stand in any partition, because its submitter did not know the rule. This tells all nodes to
     search all partitions for strays of this order, for at least the next ``ms`` of the ledger's clock. Nodes also
-    search until the ledger has a first such report for the order. So a node whose search has found no stray reports
-    that, too, with ``ms`` 0. Version 8."""
+    search until the ledger has a first such report for the order. So a search that has found nothing is reported,
+    too, with ``ms`` 0. Version 8."""
 
     order: str
     """The name of the order (``ValueRule.ordered``); for a debounce without one, the handler's name."""

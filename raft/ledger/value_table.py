@@ -65,8 +65,8 @@ UNCLAIMED_MAX = 32
 """How many tasks of one value may have a permit while they are not claimed, if its rule does not merge. Otherwise
 one value could fill a node's whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
-"""When all values together have this many permits, further tasks must wait. Only a task that waits for a person (a
-dead letter, or one in doubt) still gets a permit, because no node would ask for it again."""
+"""When all values together have this many permits, further tasks must wait. Only a dead letter, or a task in doubt
+that waits for a person, still gets a permit, because after a refusal no node would ask again."""
 STARTS_MAX = 8_388_608
 """How many recent starts the ledger remembers for the rates of all values. Beyond that, values with a rate get no
 permit, with the same exception as for PERMITS_MAX."""
@@ -138,11 +138,10 @@ class ValueTable:
         self.leads: dict[int, Permit] = {}
         """The permits into whose tasks others were merged, by ``Permit.merge``."""
         self.queues: dict[TaskId, str] = {}
-        """With ``unique="waiting"``, new tasks are merged into their value's *open* task, a task that has not been
-        claimed yet. But if the open task's queue is paused and theirs is not, they must run themselves. So
-        raft/ledger/values.py notes here the queue of each open task, by id. Without an entry, the queues count as
-        equal. From version 7 on. Neither ``ValuesRow`` nor ``AddedRow`` has this table: raft/ledger/snapshot.py
-        saves and restores it."""
+        """With ``unique="waiting"``, new tasks are merged into one unclaimed task of their value, its *open* task.
+        But if the open task's queue is paused and theirs is not, they must run themselves. So raft/ledger/values.py
+        notes here the queue of each open task, by id. Without an entry, the queues count as equal. From version 7
+        on. Neither ``ValuesRow`` nor ``AddedRow`` has this table: raft/ledger/snapshot.py saves and restores it."""
         self.submits = dict(added.submits)
         """When each task with a permit was submitted and from when its expiry counts, if its rule merges. A permit
         from before version 8, or from a recovery, may have no entry."""
@@ -171,9 +170,9 @@ class ValueTable:
         it."""
         self.spared = Counter(dict(row.spared))
         """How many merged tasks count as executed without having run. People want to know how many tasks have
-        really run, so displays subtract this from the number of executed tasks. The ledger forgets executed ids
-        that are not numbers in groups (*generations*), and this count must shrink with them. So the key of each
-        count is the start of the tasks' generation (ledger time), or FOR_EVER for range ids."""
+        really run, so displays subtract this from the number of executed tasks. Executed ids other than range ids
+        are kept in groups (*generations*), which the ledger forgets in time. This count must then shrink, too. So
+        the key of each count is the start of the tasks' generation (ledger time), or FOR_EVER for range ids."""
         self.ended: RunMap[TaskId] = RunMap()
         """The lead's id for each merged task that has ended in any way. A task may wait for a merged task, and for
         all tasks that the merged one's handler submits. But that handler ran only for the lead. An entry stays
@@ -240,8 +239,8 @@ class ValueTable:
     def free(self, key: bytes, rule: ValueRule, ending: int = 0) -> int:
         """Returns how many more tasks of the value may get a permit, counting ``ending`` of its running tasks as if
         they had given up their permits already. With a rule that merges, the answer is 1 unless PERMITS_MAX or
-        STARTS_MAX forbids it, and the limits are checked only at the claim. Otherwise a value at its limit would
-        have no waiting task with a permit, into which new ones can be merged."""
+        STARTS_MAX forbids it, and the limits are checked only at the claim. If they were checked here, a value at
+        its limit would have no waiting task with a permit, into which new ones can be merged."""
         if len(self.permits) >= PERMITS_MAX or (rule.starts and self.starts.total >= STARTS_MAX):
             return 0
         if rule.merges:

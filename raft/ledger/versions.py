@@ -107,8 +107,8 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    If a node or remote worker goes silent, its tasks get time to finish before they are in doubt
    (raft/ledger/absences.py).
-   A leader that fires a schedule must name the time up to which it believes the schedule has come. So a leader that
-   was frozen cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
+   A leader that fires a schedule must name the schedule's last due time, as it knows it. So a leader that was frozen
+   cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
    With ``ordered`` or ``unique="unfinished"``, several tasks of a customer may have permits, as after a recovery.
    Only the one that got its permit first may run, as was already so with ``debounce`` (``IN_TURNS_SINCE``).
    No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
@@ -142,13 +142,13 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    The ledger remembers a task's first lost attempt, so that ``on_dead``, the application's hook for dead letters,
    is told once (raft/ledger/lost_fences.py).
    A remote worker may name 1,024 queues instead of 64 (``MANY_QUEUES_SINCE``).
-   A claim names the time within which its node will start the tasks, and they count against a rate limit for that
-   much longer. The claims of one Raft entry share one such time. It is the longest of theirs; earlier versions keep
-   that of the last claim (``LONGEST_START_SINCE``).
-   The leader asks the ledger to go on remembering ended tasks that others wait for. The ledger accepts that even at
-   its size limit (raft/ledger/renewal.py).
+   The claims of one Raft entry share the longest of their start margins; earlier versions use that of the last
+   claim (``LONGEST_START_SINCE``). A *start margin* is the time within which a node will start its claimed tasks.
+   They count against a rate limit for that much longer.
+   Even at its size limit, the ledger accepts the leader's request to go on remembering ended tasks that others wait
+   for (raft/ledger/renewal.py).
    A cancel can forbid further attempts without interrupting the present one (``Cancel.after_attempt``).
-   A retry of a whole workflow can reopen a dead letter that the workflow had closed when that task failed."""
+   A workflow closes the dead letters of its own tasks. A retry of the whole workflow can now reopen them."""
 
 NEW_COMMANDS: Final[Mapping[type, int]] = {
     StartIds: 2,

@@ -2,8 +2,8 @@
 
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* are tasks
 that wait until all of these have ended. A *walk* goes from each task to its *children*, the tasks that it has
-submitted. Each *round* of a walk goes on as far as tasks have ended. A task is *open* until the *ledger* (the
-cluster's replicated record of tasks) has shown the walk that it is executed:
+submitted. Each *round* of a walk finds the children of the tasks that have ended meanwhile. A task is *open* until
+the *ledger* (the cluster's replicated record of tasks) has shown the walk that it is executed:
 
     open --it has ended--> its lists are read (oncekeeper/log/children.py) --> its children are open
 
@@ -25,11 +25,12 @@ A *failed* task is *dead* (given up after its last attempt) or cancelled. It sta
 it. With ``if_fails="run"`` its lists are read, too: before it failed, it may have submitted tasks that did not wait
 for its success.
 
-A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. An
-inner task that waits for the flow does not wait for its inner tasks, because otherwise none of them could ever
-start. Dependents outside of the flow do wait for the inner tasks. The lists say what each child waits for. They are
-read in any order, so a task may turn out to be an inner one long after it was found. If a task's idempotency key
-was submitted several times, one submit that waits for the flow is enough to make the task inner.
+A task in a flow may itself wait for that flow, directly or through other tasks. Such tasks are *inner* ones. For an
+inner dependent, the flow is over without its inner tasks. Otherwise they would wait for themselves or for each
+other, and never start. Dependents outside of the flow do wait for the inner tasks. The lists say what each child
+waits for. They are read in any order, so a task may turn out to be an inner one long after it was found. If a
+task's idempotency key was submitted several times, one submit that waits for the flow is enough to make the task
+inner.
 
 A round stops early when it has found STEP_IDS tasks that have not ended, so a long backlog costs little. Only a
 *full* round is sure to look at all of them, and so to find every failure. Each round checks the known failed tasks
@@ -86,8 +87,8 @@ class FlowState:
     """How many tasks of the flow were seen to be executed. People see it as progress, and a node drops its walk
     when this reaches ``tasks``."""
     tasks: int = 0
-    """How many tasks of the flow are known so far. This count and ``executed`` include all tasks of
-    ``Flow.after``."""
+    """How many tasks of the flow are known so far. This includes all tasks of ``Flow.after``, and ``executed``
+    includes the executed ones among them."""
 
     @cached_property
     def all_inner(self) -> _IdSet:
@@ -115,8 +116,8 @@ class FlowWalk:
         """The children that wait for other tasks (``after``), but are not inner ones so far. Each becomes inner as
         soon as a task that it waits for does."""
         self._open: list[Ids] = []
-        """A stack of the open tasks, except those in ``_failed``. A task that turns out to be an inner one stays
-        here until a round has looked at it."""
+        """A stack of the open tasks, except inner ones and those in ``_failed``. A task that turns out to be an
+        inner one stays here until a round has looked at it."""
         self._inner_open: list[Ids] = []
         """The open inner tasks, except those in ``_inner_failed``."""
         self._inner_failed: list[Ids] = []
@@ -125,9 +126,9 @@ class FlowWalk:
         """The other tasks that were dead or cancelled at the last look."""
         self._unlisted: TaskId | None = None
         """A task whose children are unknown (``FlowState.unlisted``), so that the dependents must wait; None: none
-        was met. It never becomes None again, even if the list can be read later, so only a new walk can end that
-        wait. Once all tasks that a walk knows are executed, the node drops the walk, and begins a new one at its
-        next look at the flow (node/coordinator/waiting/flows.py)."""
+        was met. This field never becomes None again, even if the list can be read later, so only a new walk can end
+        that wait. Once all tasks that a walk knows are executed, the node drops the walk, and begins a new one at
+        its next look at the flow (node/coordinator/waiting/flows.py)."""
         self._tasks = 0
         """How many tasks are in ``_seen``."""
         self._executed = 0
@@ -137,7 +138,7 @@ class FlowWalk:
         """The tasks in ``flow.after`` that were not named ``with_children``, so that only their own end counts."""
 
     def round(self, ledger: LedgerReads, is_full: bool) -> Round:
-        """Makes one round. While it runs, only the generator knows some of the open tasks. So a caller that does
+        """Makes one round. While it runs, some open tasks are only in its local variables. So a caller that does
         not run it to its end must drop the whole walk."""
         inner = self._inner_open + self._inner_failed
         failed_before = self._failed

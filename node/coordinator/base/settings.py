@@ -54,8 +54,8 @@ class ValueSettings(msgspec.Struct, frozen=True):
     """A batch can go into an overflow if it has at least so many tasks, all of one value and with small
     arguments, and that value's line is long already."""
     overflow_copies: int = 128
-    """Overflows go to the store in the background, in at most ten steps a second. This is how many tasks one step
-    moves, if the store needs a copy of each task's message. Copying is slow, and is needed on Kafka."""
+    """Overflows go to the store in the background, in at most ten steps a second. One step moves at most this many
+    tasks if the store needs a copy of each task's message, as on Kafka, because copying is slow."""
     overflows_bytes_max: int = 256 << 20
     """How many bytes of memory all overflows may take, if the store needs copies. Other stores are quick, so there
     the bound is a 32nd of this. Beyond it, overflows go to the store as fast as it takes them."""
@@ -98,9 +98,9 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     # little more than a busy node usually waits between two reads of the log (node/effects/wake_pacer.py).
     next_claim_ms: int = 40
     ready_max: int = 65_536
-    """Tasks in memory that wait for a worker; further ones stay on disk. However many slow tasks and tasks under a
-    limit wait, they usually count only as half of this number at most. So they cannot stop the reading for all
-    others, and the real total can be higher (node/coordinator/backlog.py)."""
+    """Tasks in memory that wait for a worker; further ones stay on disk. Slow tasks and tasks under a limit must
+    not stop the reading for all others. So usually, those of them beyond half of this number are not counted, and
+    the real total can be higher (node/coordinator/backlog.py)."""
     bodies_bytes_max: int = 512 << 20
     """Bytes of arguments in memory, of batches with over 1 KiB per task. At this bound, all reading pauses."""
     read_max: int = 8_192  # tasks of one read
@@ -132,8 +132,8 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     for ever, a task gets at most ``1 + retries + lost_attempts_max`` attempts in all. Then it becomes a dead
     letter."""
     served: frozenset[str] = frozenset()
-    """The queues that this node's own workers serve; empty: all. It moves tasks of other queues to a node that
-    serves them, unless it reaches a remote worker that does."""
+    """The queues that this node's own workers serve; empty: all. The node moves tasks of other queues to a node
+    that serves them, unless it can reach a remote worker that does."""
     tells_errors: bool = True
     """Whether the ledger gets the text of a check's error, when a task in doubt is left to a person. False if the
     node has encryption keys, because the ledger is not encrypted."""

@@ -126,8 +126,8 @@ class LoadLines(msgspec.Struct, frozen=True):
     there, such a row makes the node ask for ``LinesLoaded.log_end``."""
     until_ms: int = 0
     """The present time (wall clock). Of each line's reservations that wait for a later time, only the soonest is
-    wanted. Until its time, none of them is due, so none holds back the line's later tasks. Reservations that wait
-    for other tasks or for a permit are all wanted."""
+    wanted. Before that soonest time, none of them is due, so none holds back the line's later tasks. Reservations
+    that wait for other tasks or for a permit are all wanted."""
     holders: tuple[tuple[TaskId, int], ...] = ()
     """Tasks that hold a permit but are not in the node's memory, and so may be blocking their value. None of them
     still waits for a *debounce*, the time in which a newer task may replace it. The store looks for them by id, in
@@ -238,8 +238,9 @@ class LookUp(msgspec.Struct, frozen=True):
     in the order of their offsets (node/coordinator/waiting/second_copies.py)."""
     is_wide: bool = False
     """With ``by_id``: search the queue's other partitions in the log, too. Set for tasks with idempotency keys
-    whose partition may have been chosen by ``per`` or by another producer, and not by the key. Even if it is False,
-    the node searches there for keys once it has found any such task in the queue (node/effects/key_probes.py)."""
+    whose partition may have been chosen by ``per`` or by another producer, and not by the key. Once the node has
+    found any such task in the queue, it searches there for all tasks with keys, even if this is False
+    (node/effects/key_probes.py)."""
 
 
 class LookedUp(msgspec.Struct, frozen=True):

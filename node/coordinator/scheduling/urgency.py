@@ -67,8 +67,8 @@ def ready_ms_of(sort_key: SortKey) -> int:
 
 
 def least_waited_ms(level: int) -> int:
-    """Nodes tell each other a task's urgency as ``waited_ms``: the present time less the time of its key. Returns a
-    value that all tasks of this level exceed, and none of a lower level."""
+    """Nodes tell each other a task's urgency as ``waited_ms``: the present time less the first number of its key.
+    Returns a value that all tasks of this level exceed, and none of a lower level."""
     return level * LEVEL_MS - LEVEL_MS // 2
 
 

@@ -8,10 +8,10 @@ consecutive tasks of one partition that have the same due time. The *coordinator
 
 An *epoch* is a number that changes whenever this node gets a partition anew. Some rows wait for a paused queue, for
 room in memory, for other tasks, or for their turn among the tasks of one *value*: what a handler's option ``per``
-names, such as one customer. They have a very large number in place of a time, never enter the wheel (see below),
-and are due when the caller says so. ``waits_for`` decodes that number. A row that waits for room has the same
-number as if its queue were paused. But if memory has no room for tasks whose row is due already, the row stays as
-it is, and the caller has it fetched ``again`` later.
+names, such as one customer. In place of a time they have a very large number, which ``waits_for`` decodes. They
+never enter the wheel (see below), and are due when the caller says so. A row that was written for lack of room has
+the same number as if its queue were paused. But a row that is due already keeps its time when room is lacking, and
+the caller later calls ``again`` for it.
 
 The *wheel* is a timer. It holds rows, not messages: those that are due within ``horizon_ms``, and at most about
 twice ``rows_max`` for each partition. The rows of a partition are loaded in due order, a *page* with each LoadDue.
@@ -85,7 +85,7 @@ class _Loaded(msgspec.Struct):
     since, so it will be ignored."""
     load: LoadDue | None = None
     """The last request for a page; None: none yet. An answer to any other request is ignored. Such a request is
-    from another epoch, or from before the partition was paused and its loaded rows were forgotten."""
+    from another epoch, or from before the partition's queue was paused and the loaded rows were forgotten."""
     rows: set[WaitRow] = msgspec.field(default_factory=set)
     """The loaded rows that wait in the timing wheel."""
     late: list[WaitRow] = msgspec.field(default_factory=list)
@@ -327,7 +327,7 @@ class DueQueue:
 
     def hurry(self, row: WaitRow) -> None:
         """Makes a row due now, without waiting until its page is loaded. The caller has found that the row's time
-        has come, or that the tasks which it waits for may have ended. It is urgent because the row has a task that
+        has come, or that the tasks which it waits for may have ended. The row is urgent because it has a task that
         must run in order, and so holds back the later tasks of its value.
 
         Unlike ``resumed``, this also takes a row with a due time, and enqueues it if the row asks for that."""
@@ -343,8 +343,8 @@ class DueQueue:
 
     def take(self, row: WaitRow) -> None:
         """Makes tasks busy that another part of the coordinator has fetched. Does nothing if the partition is not
-        in ``_known``, as while it is paused. ``assign`` clears the busy tasks only of partitions in ``_known``, so
-        the row's tasks would otherwise stay busy even after the node has lost the partition."""
+        in ``_known``, as while its queue is paused. ``assign`` clears the busy tasks only of partitions in
+        ``_known``, so the row's tasks would otherwise stay busy even after the node has lost the partition."""
         if row.partition in self._known:
             self._busy.add(row)
 
@@ -359,7 +359,7 @@ class DueQueue:
         """Returns what to run: (row, epoch of its partition, message).
 
         Tasks that were moved or deleted in the store meanwhile are missing in ``found``, and are no longer busy. If
-        that hit only some tasks of a row, ``found`` has the rest in parts, each as a row of its own. A row
+        that affects only some tasks of a row, ``found`` has the rest in parts, each as a row of its own. A row
         whose encryption key is missing is not in ``found`` either. It stays in the store, and is found again after
         the caller's periodic ``reload``.
 

@@ -123,11 +123,11 @@ class ResumedTasks:
                 _before(last.partition, range_start_of(last.due_ms) + RANGE_SIZE) if is_of_value else last
             )
         elif load.until_ms < _END_MS - 1:
-            # The page has ended just before a paused queue, so skip that queue. Its rows have two numbers: an even
-            # one, and the next for tasks that may have run so long ago that the cluster has forgotten the run.
-            # These are ``until_ms`` plus 1 and plus 2. (The log may still have the message of a task that has run.
-            # If the message is that old, the node does not simply start the task, but treats its outcome as
-            # unknown: ``may_have_run`` in node/coordinator/base/partitions.py.)
+            # The page has ended just before a paused queue, so skip that queue. Each of its rows has one of two
+            # numbers: ``until_ms + 1``, or ``until_ms + 2`` if the tasks may have run so long ago that the cluster
+            # has forgotten the run. (The log may still have the message of a task that has run. If the message is
+            # that old, the node does not simply start the task, but treats its outcome as unknown: ``may_have_run``
+            # in node/coordinator/base/partitions.py.)
             scan.after = _before(load.partition, load.until_ms + 3)
         else:
             del self._scans[load.partition]

@@ -3,10 +3,10 @@
 The *log* has the messages of submitted tasks, and the *store* is a table of waiting tasks beside it. A person may
 *reschedule* a task that was submitted with a due time, or whose retry waits in the store. That gives it a *row* in
 the store, and leaves its message as it is. So two kinds of tasks are looked up before they run. The first has not
-come from the store, and its message names a due time that has come, as after a delay in memory (up to 2 s:
-node/coordinator/waiting/delay_rules.py). The second was just read from the log, and the cluster's record says that
-it waits for a retry: the partition's former owner may have stored it. If the task has a row, that row says when it
-is due.
+come from the store, and the due time in its message has passed. For example, it has spent a delay of up to 2 s in
+memory (node/coordinator/waiting/delay_rules.py). The second was just read from the log, and the cluster's record
+says that it waits for a retry: the partition's former owner may have stored it. If the task has a row, that row
+says when it is due.
 
 A *piece* is a ``TaskSlice``: some tasks in memory that are in the same state. A partition's *position* is the
 offset at which its next owner would begin to read. A *ticket* is the number by which the store's answer names its

@@ -62,9 +62,8 @@ class StoreWriter:
     _numbers: Iterator[int]
     """Gives out the tickets."""
     _due_queue: DueQueue
-    """Has the rows that are due soon in memory, and has their tasks fetched when they are due. This class tells it
-    of each written row, because it may have loaded that span of time already. It is also told which rows may be
-    deleted."""
+    """Keeps in memory the rows that are due soon, and asks for their tasks when they are due. It must learn of each
+    written row, because it may have loaded that span of time already. It is also told which rows may be deleted."""
     _dependents: Dependents
     """Knows which rows wait for other tasks, and says when to look at them again."""
     _ledger: m.LedgerReads
@@ -129,8 +128,8 @@ class StoreWriter:
 
         ``may_have_run``: the tasks are so old that the ledger may have forgotten an earlier run. The node does not
         simply start such a task, but treats its outcome as unknown. After a long pause all tasks are that old, also
-        those that surely have not run, so the row must record whether they are that old already when it is written.
-        Its ``due_ms`` is an even number made from a hash of the queue's name, plus 1 if ``may_have_run``.
+        those that surely have not run. So the node judges their age before the wait, and the row records the
+        result. Its ``due_ms`` is an even number made from a hash of the queue's name, plus 1 if ``may_have_run``.
         """
         self._without_time(piece, when_resumed(piece.batch.queue) + int(may_have_run))
 
@@ -209,7 +208,7 @@ class StoreWriter:
 
     def deferred(self, ticket: int) -> list[TaskSlice]:
         """The store has written the rows of this request. Returns the pieces that the position may not pass yet.
-        The caller lets our replica of the ledger catch up, and then gives each to ``confirmed``.
+        The caller lets our replica of the ledger catch up, and then gives each piece to ``confirmed``.
 
         A task may have been cancelled just before its row was written. That row would stay until its wait is over,
         which may be never, so ``confirmed`` deletes it. A lagging replica cannot decide that: it may lack the

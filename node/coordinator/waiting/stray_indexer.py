@@ -7,9 +7,9 @@ lists the waiting tasks of all partitions by value. It stays empty until a searc
 A *search* (node/coordinator/base/stray_search.py) reads, in several *steps*, what the partitions have gained since
 the last one. It may also read the *store*, a table of waiting tasks beside the log. The search that meets the first
 stray begins again, and reads the store, too. A search *covers* the tasks that were in the log before it began: when
-it ends, the index has the strays that are earlier than these tasks. But strays that wait in the store are included
-only if a search has read the store. If each queue has its own partitions, as on Kafka, searches read only those of
-the orders' queues.
+it ends, the index has the strays that were submitted before these tasks. Strays in the store are included only if a
+search has read the store. If each queue has its own partitions, as on Kafka, searches read only those of the
+orders' queues.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ class StrayIndexer:
     _ledger: LedgerReads  # the cluster's record of tasks, which tells the index which ones still wait
     _partitions: Partitions  # the partitions that this node owns, and how far it has read each
     _flows: Flows
-    """Tells the index whether a listed task still waits for another task and its descendants. While it does, later
-    tasks of its value may overtake it."""
+    """Tells the index whether a listed task still waits for another task and all tasks that came from that one.
+    While it waits, later tasks of its value may overtake it."""
 
     orders: Mapping[str, DeclaredOrder] = field(factory=dict, init=False)
     """By the handler's name: the order's name, the rule and the queue of each handler that has an order. A handler
@@ -48,7 +48,7 @@ class StrayIndexer:
     Without an entry, the next search begins at the *committed offset*, where a new owner would begin to read. All
     waiting tasks below it are in the store."""
     _has_store = False
-    """Whether a finished search for this index has also read the store. Later searches need not go through it
+    """Whether a finished search for this index has also read the store. Later searches need not read the store
     again, unless one meets the first stray, and so starts over."""
     _has_met_stray = False
     """Whether a search for this index has met or expected a stray. From then on, searches list all tasks of the
