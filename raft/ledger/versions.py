@@ -107,8 +107,8 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    The nodes choose for how long idempotency keys are remembered (raft/ledger/key_keeping.py).
    If a node or remote worker goes silent, its tasks get time to finish before they are in doubt
    (raft/ledger/absences.py).
-   A leader that fires a schedule must name the schedule's last due time, as it knows it. So a leader that was frozen
-   cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
+   A leader that fires a schedule must name the schedule's last due time, as it knows it. So a leader that was
+   frozen cannot count times as missed which its successor has fired (raft/ledger/schedules.py).
    With ``ordered`` or ``unique="unfinished"``, several tasks of a customer may have permits, as after a recovery.
    Only the one that got its permit first may run, as was already so with ``debounce`` (``IN_TURNS_SINCE``).
    No task is merged into one that was cancelled while it ran, or whose handler has submitted the new one.
