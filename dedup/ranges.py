@@ -38,7 +38,8 @@ from oncekeeper.dedup.runmap import RunMap, extend
 
 CONTAINER_IDS = 1 << 16
 RUNS_MAX = 512
-"""A container with more runs than this becomes a bitmap. At half as many runs it becomes an array again."""
+"""A container with more runs than this becomes a bitmap. With half that many runs or fewer, a bitmap becomes an
+array again."""
 
 Spans = list[tuple[int, bool]]
 

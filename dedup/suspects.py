@@ -74,18 +74,18 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
       long ago that the ledger has forgotten it, in another queue of its handler, or as a workflow's step before a
       restore."""
     since_ms: int
-    """When the claim became a suspect. Nodes count two waits from here. One is how long they repeat a check that
-    cannot tell yet. The other is for a program outside of the cluster, which may have fetched the task from the
-    lost holder, and may still run it."""
+    """When the claim became a suspect. Two periods count from here. During one, nodes repeat a check that cannot
+    tell yet. The other is the task's time limit, if programs outside of the cluster fetch such tasks: one may have
+    got it from the lost holder and still run it, so nodes wait."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it; at most
     TESTIMONIES_MAX. If ``why`` is "doubt", the holder's report of that doubt is the first. While this is empty, a
     node waits for a testimony (at most for its setting ``testimony_wait_ms``) before it applies the policy or
     check."""
     held_by: str = ""
-    """Who has left this suspect to a person; empty if nobody has. "policy:hold": a node. Despite the word, the
-    reason may be any, such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE:
-    a recovery from a backup. Testimony can still close a held suspect."""
+    """Who has left this suspect to a person; empty if nobody has. "policy:hold": a node, whatever its reason was,
+    such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a recovery from a
+    backup. Testimony can still close a held suspect."""
     held_reason: str = ""
     """Why a person must decide, in words for people; empty while the suspect is not held."""
 

@@ -58,8 +58,8 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     defaults: str = ""
     """The handler's default arguments, as a JSON object without spaces. If a body lacks a field that ``per`` names,
     the default goes into the value instead. With ALL_ARGUMENTS the object has only digests of the defaults, because
-    these may be long or secret. It may then also say which arguments are sets, times or decimals. Two equal ones
-    may differ in their JSON, and must still give the same value (oncekeeper/message/value_forms.py)."""
+    these may be long or secret. It may then also say which arguments are sets, times or decimals. Two equal sets,
+    for example, may differ in their JSON, but must count as the same value (oncekeeper/message/value_forms.py)."""
     call: str = ""
     """Set if the body has the arguments in ``args`` and ``kwargs``, as with Celery's and Django's tasks
     (oncekeeper/message/calls.py). "a,b;c" says that the function takes a and b by position or name, and c only by

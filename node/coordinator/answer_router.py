@@ -96,11 +96,12 @@ class AnswerRouter:
             self._line_up.add(piece)
         elif answer is m.LOG_UNCONFIRMED and self._state.partitions.is_ours(piece):
             # Before tasks start, the node needs two things from the *task log*, which stores the tasks. Both guard
-            # against second runs after a *recovery*, a restart of the cluster from a copy of its ledger. The log
-            # must confirm that no recovered cluster has replaced ours. And it must store, for a later recovery,
-            # that these tasks may have started. The log has not done that in time, so this node has not sent the
-            # claim, or has given it back. Queue the tasks again without the pause below: the next claim waits for
-            # the log anyway, and during a pause less urgent tasks would overtake them.
+            # against second runs after a *recovery*, a restart of the cluster from a copy of its ledger. A recovery
+            # leaves a mark in the log, so the log must confirm that no recovered cluster has replaced ours. And the
+            # log must store, for a later recovery, that these tasks may have started. The log has not done that in
+            # time, so this node has not sent the claim, or has given it back. Queue the tasks again without the
+            # pause below: the next claim waits for the log anyway, and during a pause less urgent tasks would
+            # overtake them.
             self._intake.back(piece)
         else:  # ask again after a short pause, as if another node had the claim (HELD)
             self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)

@@ -1,4 +1,4 @@
-"""Queues tasks that are due for a *claim*, the ledger's grant to run them, unless they must wait first (no I/O).
+"""Queues due tasks for a *claim*, the ledger's grant to run them, unless they must wait first (no I/O).
 
 The *ledger* is the cluster's replicated record of tasks. ``add`` takes a *piece* (a part of one batch of tasks, or
 single tasks that the node has joined) through these steps, and the piece waits at the first one that it cannot
@@ -43,8 +43,8 @@ from oncekeeper.runs.names import MESSAGE
 
 RETRY_LOOK_MS = 20_000
 """If a limit of its value holds a retry back for over a minute, the retry waits in the store. It comes back after
-this time at the latest, because a deploy may change that limit. Nothing else would fetch it early: its row looks
-like that of a task whose due time a person has changed."""
+this time at the latest, because a deploy may change that limit. The node cannot fetch it early when the limit
+changes: its row looks like that of a task which a person has postponed, and which must keep its time."""
 UNCONFIRMED_MAX = 4_096
 """A task that another node may have forwarded waits for a Confirm before it enters its line
 (``_may_have_unseen_permit``). If this many tasks wait for the next Confirm already, it enters at once. Reading goes
@@ -168,9 +168,9 @@ class LineUp:
         elif due_ms and not (is_due_by_row or permit.was_claimed or self._partitions.may_have_run(piece)):
             # The debounce is over. But a former owner of the partition may have put the task into the store, with
             # the time of a longer debounce. If the task ran now and failed, its retry would wait for that row's
-            # time. So write it to the store as due, and let it start when it comes back from there. If the old row
-            # exists, it keeps its time, until node/coordinator/waiting/value_holders.py finds it and has it made
-            # due.
+            # time. So write it to the store as due, and let it start when it comes back from there. This write does
+            # not change an old row's time. node/coordinator/waiting/value_holders.py finds such a row later, and
+            # has it made due.
             self._store_writer.hand_on(piece, due_ms)
         else:
             if due_ms:
@@ -197,8 +197,8 @@ class LineUp:
             for part in piece.unjoined():
                 self.add(part)
             return
-        # Divide the piece by two things: whether its tasks need a process of their own, after a crash, and whether
-        # a worker that got them from this node, its own or a remote one, has refused their arguments (``unfit``).
+        # Divide the piece by two things. ``runs_apart``: after a crash, its tasks need a process of their own.
+        # ``unfit``: a worker, local or remote, has got them from this node, and has refused their arguments.
         unfit = self._other_apps.unfit
         for some, past in by_past(self._ledger, piece):
             some.is_apart = past.runs_apart and self._lanes.info(some) is not None
@@ -211,9 +211,9 @@ class LineUp:
         fitting code (``wait_ms`` is 0), they go into a lane, too, and may fail here."""
         handler = piece.batch.handler
         queue = piece.batch.queue
-        # ``paused`` also has the queues for which ``forward`` has found no node that serves them. A paused queue
-        # with partitions of its own, as on Kafka, is just not read (``unread_queues``). So no further tasks of it
-        # come, and those in memory need not go to the store, and may wait in a lane.
+        # ``paused`` also has the queues for which ``forward`` has found no node to serve them. A paused queue with
+        # partitions of its own, as on Kafka, is just not read (``unread_queues``). So no further tasks of it come,
+        # and those in memory need not go to the store, and may wait in a lane.
         is_paused = queue in self._state.paused and queue not in self._partitions.unread_queues
         is_for_others = bool(handler) and self._is_for_others(piece)
         if handler and not is_for_others:
@@ -227,7 +227,7 @@ class LineUp:
         if is_paused and self.stores_paused:
             self._store_writer.until_resumed(piece, self._partitions.may_have_run(piece))
         elif not is_for_others:
-            # A piece without a handler becomes a dead letter: its log entry could not be decoded, or its submit was
+            # A piece without a handler will fail for good: its log entry could not be decoded, or its submit was
             # refused (``Intake.refuse``). The store could not keep its bytes, so it stays in memory.
             here, stored = self._backlog.divide(piece) if handler else (piece, None)
             if here is not None:
@@ -241,7 +241,8 @@ class LineUp:
         """Returns False if ``after`` lets the piece go on. True: this method has taken it over. It now waits for
         other tasks or for a Confirm, or is cancelled because one of those tasks has failed."""
         # ``holds`` keeps the piece if the node must first find out for which tasks it waits. ``before.awaited``: a
-        # task for which it still waits. ``before.failed``: a dead or cancelled one. None: there is no such task.
+        # task for which the piece still waits. ``before.failed``: a task of ``after`` that has failed for good or
+        # is cancelled. None: there is no such task.
         if self._dependents.holds(piece, self._state.now_ms):
             return True
         before = self._dependents.before(piece)
@@ -268,8 +269,8 @@ class LineUp:
         if self._forwarding.serves(self._partitions.queue_of(piece.partition, piece.batch.queue)):
             return False
         # A task may be so old that the ledger has forgotten its run. If we forwarded it, the copy would look new to
-        # the next node. So this node claims it, and puts it in doubt. When the doubt is over, the ledger knows the
-        # task, and another node may run it.
+        # the next node. So this node claims it, and reports it as *in doubt*: it may or may not have run. When that
+        # is decided, the ledger knows the task, and another node may run it.
         if not self._partitions.may_have_run(piece):
             return True
         return all(self._ledger.describe(task_id).state != "new" for task_id in piece.ids)

@@ -1,5 +1,5 @@
-"""What the five duties of the coordinator (to read, sort, claim, dispatch and lend tasks) share: the clocks, the
-session, and the places where tasks wait (no I/O).
+"""What the five duties of the coordinator (to read tasks, decide where they wait, and claim, dispatch and lend
+them) share: the clocks, the session, and the places where tasks wait (no I/O).
 
 The *ledger* (the cluster's replicated record of tasks) grants the *claim* to run a task, and a *settlement* tells
 it how the attempt has ended. The *session* is this node's registration in the ledger. The node has a *lease* while
@@ -8,7 +8,7 @@ get a new one for the same session.
 
 The *store* is a table of waiting tasks beside the log. With the option ``per``, a task needs the ledger's *permit*
 for its *value*, such as one customer, and waits for it in the value's *line*. A *slice* is a part of one batch of
-tasks, or single tasks that the node has joined.
+tasks, or single tasks that the node has joined. A *dead letter* is a task that has failed for good.
 """
 
 from __future__ import annotations
@@ -92,7 +92,8 @@ class CoordinatorState:
         """The queues whose tasks this node does not claim now. A queue is here if somebody has paused it, or if
         this node has read tasks of it, and neither this node nor any owner of a partition serves it."""
         self.effects: list[m.Effect] = []
-        """The actions that were decided since the last event, and that the node has yet to get and perform."""
+        """The actions that were decided since the last event, and that the coordinator has yet to return to its
+        caller, which performs them."""
         self.numbers = itertools.count(1)
         """Gives out the numbers of requests and of messages to workers. An answer repeats the number of its
         request."""
@@ -110,15 +111,16 @@ class CoordinatorState:
         """How much the limits of rate and concurrency, of queues and handlers, let this node claim."""
         self.bodies = BodyRoom(settings.bodies_bytes_max)
         """Bounds the memory that batches with large arguments take (over 1 KiB per task on average). When the tasks
-        of one queue and handler have used up their share, further large ones stay on disk, and are read again
-        later. Once the whole bound is reached, all reading of the log pauses, even for small tasks.
+        of one queue, handler and priority have used up their share, further large ones stay on disk, and are read
+        again later. Once the whole bound is reached, all reading of the log pauses, even for small tasks.
 
         Delayed tasks, and those whose message has ``per``, are kept once they are read from the log, even beyond
         the bound. They may move to the store later. If they were left in the log, their due time would go
         unnoticed, or one value's backlog would hide all other values."""
         self.copies = SecondCopies(ledger, self.partitions, self.numbers)
         """Some logs (Kafka) store every submit of an idempotency key. This finds the later submits of a task that
-        still waits for its first claim, so that one without a delay, for example, does not start the task early."""
+        still waits for its first claim, so that they are skipped. Otherwise a later submit without a delay could
+        start a delayed task early."""
         self.backlog = Backlog(
             settings, ledger, self.lanes, self.gate, self.partitions, self.bodies, self.copies
         )
@@ -168,7 +170,7 @@ class CoordinatorState:
         are the lines of this node's partitions."""
         self.line_overflows = ValueOverflows(settings.values, self.partitions, self.lines, self.delays)
         """If very many tasks of one value come, whole batches of them wait at the end of its line. This moves them
-        to the store, which frees memory and lets the partition's committed offset pass them."""
+        to the store, which frees memory and lets the partition's saved read position move past them."""
         self.line_cache = ValueCache(settings.values, ledger, self.bodies, self.lines)
         """Decides which lines stay in memory, and which move to the store. For a line in memory, it decides whether
         the line can ask for a permit now, or must first load its next tasks from the store."""
@@ -205,7 +207,8 @@ class CoordinatorState:
         """The ids that this node is claiming or has claimed, until the claim is refused or settled. So a task that
         is in the log twice is claimed only once."""
         self.working = Working(self.numbers)
-        """The tasks that were handed to workers to run, or taken from ``orphans``, and not reported on yet."""
+        """The tasks that were handed to workers to run, or taken from ``orphans``, and for which the worker's
+        report has not come yet."""
         self.orphans: Mailbox[TaskSlice] = Mailbox()
         """Tasks of our partitions whose claim a remote worker holds. The node that made the claim may be gone, or
         may have stopped waiting for the report. Then nobody would settle the claim. So after the present events,
@@ -213,8 +216,8 @@ class CoordinatorState:
         ``working``. If it cannot ask, as when the worker is out of reach, they wait in ``partitions`` and are
         looked at again later."""
         self.stops = Stops(ledger)
-        """Claimed tasks that must not start any more, because somebody has cancelled them, or forbidden further
-        attempts."""
+        """Claimed tasks that must not start any more, because somebody has cancelled them, or cancelled only their
+        further attempts."""
         self.closings = Closings()
         """The settlements that were not sent to the ledger yet."""
         self.moved_keys = MovedKeys(ledger)

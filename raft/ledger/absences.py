@@ -6,10 +6,11 @@
 A *holder* is the registration of a node (*session*) or of a remote worker (*lease*) in the *ledger*, the replicated
 record of tasks. It holds the *claims* to run tasks, and must be renewed before its ``expires_ms``. That is in
 *ledger time*, which is no wall clock: it begins at 0, and moves in steps as a node reports how much time has passed
-(sessions.py). By ledger time alone, a silent session would end a step or two late. So the cluster's leader also
-measures each node's silence by its own clock, and proposes the command ``Lapse`` when the timeout is over. That can
-make a session absent or closed before its ``expires_ms``, which stays as it is. This is safe, because a node whose
-heartbeats are not confirmed has stopped starting tasks by then (node/leader/silent_nodes.py).
+(sessions.py). By ledger time alone, a silent session would end one or two such steps after its timeout. So the
+cluster's leader also measures each node's silence by its own clock, and proposes the command ``Lapse`` when the
+timeout is over. That can make a session absent or closed before its ``expires_ms``, which stays as it is. This is
+safe, because a node whose heartbeats are not confirmed has stopped starting tasks by then
+(node/leader/silent_nodes.py).
 
 An absent holder gets no claims and owns no partitions of the task log. But its tasks may still run, for a time that
 each claim carries: its *grace*, counted from ``expires_ms``. After that time, or when the holder is closed, the
@@ -109,10 +110,10 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
     if left := state.open.pop(holder.session).count:
         raise LedgerCorrupt(f"session {holder.session} was closed with {left} claims that no map holds")
     # ``state.codes`` has each version of the remote workers' list of handlers (a *code*), and this may have been
-    # the last worker with its code. Such a code is not simply dropped, because nodes must know the handlers of a
-    # queue even while it has no worker. It is forgotten only if a single other code covers all its queues (those
-    # that its worker's access key allows), or while the ledger has more than 64 codes
-    # (raft/ledger/worker_codes.py). So with only one code, there is nothing to forget.
+    # the last worker with its code. Nodes must know a queue's handlers even while the queue has no worker. So a
+    # code without a worker is forgotten only if one other code covers all its queues (those that its worker's
+    # access key allows), or while the ledger has more than 64 codes (raft/ledger/worker_codes.py). The last code
+    # always stays.
     if isinstance(holder, WorkerLease) and len(state.codes) > 1:
         forget_codes(state)
 
@@ -120,9 +121,9 @@ def close(state: LedgerState, holder: Holder, why: str) -> None:
 def _unlist(state: LedgerState, holder: Holder) -> None:
     """Removes the holder from the tables of live sessions or leases.
 
-    A session is also removed from two more tables. ``heard`` has the last ``Heartbeat`` command itself, which tells
-    other nodes, for example, which queues the node serves and which versions of the ledger it knows. ``clocks`` has
-    the node's wall clock (ms) at that heartbeat, by which the leader notices a clock that has jumped."""
+    A session is also removed from two more tables. ``heard`` has its last ``Heartbeat`` command, which tells other
+    nodes, for example, which queues the node serves and which versions of the ledger it knows. ``clocks`` has the
+    node's wall clock (ms) at that heartbeat, by which the leader notices a clock that has jumped."""
     if isinstance(holder, Session):
         del state.sessions[holder.session], state.session_of[holder.node]
         state.heard.pop(holder.session, None)

@@ -2,10 +2,10 @@
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. If a limit of rate or
 concurrency refuses its claim to run tasks, the session gets a place in this queue, a ``LimitTicket``; it has one
-for each ``Waiter``. The ticket names all limited queues and handlers that the tasks need (``scopes``), and the
-priority and age of the task that is next (``sort_key``). Tickets are sorted by that key, and all scopes share this
-one order. With an order for each scope, two sessions could each be first in one scope, and wait for each other for
-ever.
+for each ``Waiter``. The ticket names the *scopes*, which are the tasks' queue and handler if these have a limit,
+and the priority and age of the task that is next (``sort_key``). Tickets are sorted by that key, and all scopes
+share this one order. With an order for each scope, two sessions could each be first in one scope, and wait for each
+other for ever.
 
 A ticket holds back those behind it only while each of its scopes allows a start. So tasks that wait a day for their
 handler's rate do not block the other handlers of their queue. The first ticket whose scopes all allow a start may
@@ -98,8 +98,8 @@ class LimitQueue:
         how long it takes until the rates allow a start.
 
         That wait may have become shorter since the ticket was given, as when a person has raised the rate. Then the
-        ticket is shortened, too. Otherwise the ticket of a session whose tasks no longer wait there could hold up
-        the others for the whole former wait, which may be a day.
+        ticket is shortened, too. Otherwise a ticket whose session has no such tasks any more could hold up the
+        others for the whole former wait, which may be a day.
         """
         self.tickets = [
             LimitTicket(

@@ -18,9 +18,9 @@ from oncekeeper.dedup.runmap import RunMap
 
 
 class LostMerge(msgspec.Struct, frozen=True, array_like=True):
-    """A recovery's *note*: each task in ``ids`` may have been merged into one of the ``leads``, and all have the
-    same value. Notes with the same ``key`` are pooled: the tasks of each may have been merged into the leads of
-    any. So a note may bring only tasks or only leads, and leave the other field empty."""
+    """A recovery's *note*: each task in ``ids`` may have been merged into one of the ``leads``. The tasks in both
+    fields have the same value. Notes with the same ``key`` are pooled: the tasks of each may have been merged into
+    the leads of any. So a note may bring only tasks or only leads, and leave the other field empty."""
 
     key: bytes  # a hash of the value
     ids: Ids

@@ -7,7 +7,7 @@ holds from the first firing after a schedule was changed to "skip". If a person 
 that does not count as a firing.
 
 To the ledger, a task that has not started yet looks the same as one that ended long ago and is forgotten: it has no
-state for either. So before it forgets any ids, it notes whether each schedule's last task has ended
+state for either. So before the ledger forgets any ids, it notes whether each schedule's last task has ended
 (``has_ended``). A task that the task log has lost never starts, so its schedule leaves out all firings until a
 person cancels that task. The command ``oncekeeper attention`` lists such schedules.
 """

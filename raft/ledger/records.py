@@ -25,10 +25,10 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
     wishes: tuple[tuple[str, int], ...] = ()
     """(node, milliseconds) for each node whose setting is not the default."""
     wanted_ms: int = LedgerSettings().keyed_retention_ms
-    """The longest time that any node wants. The time in force (``keyed_retention_ms``) rises to it at once. If this
-    is shorter, the time in force sinks only by 18 % a day. The reason: a waiting task may depend on an executed one
-    (``after``), whose key the leader must *renew* (restart its time) before it is forgotten. A sudden cut would
-    leave no time for that (raft/ledger/renewal.py)."""
+    """The longest time that any node wants. The time for which the ledger really remembers keys
+    (``keyed_retention_ms``, the *time in force*) follows it: upwards at once, but downwards only by 18 % a day. The
+    reason: a waiting task may depend on an executed one (``after``), whose key the leader must *renew* (restart its
+    time) before it is forgotten. A sudden cut would leave no time for that (raft/ledger/renewal.py)."""
     known_from_ms: int = 0
     """When the time in force is raised, the keys that were forgotten under the shorter one do not come back. So
     keys that were executed before this ledger time may be missing; 0: no raise has left such a gap. If a node reads
@@ -91,13 +91,13 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     queues: tuple[str, ...]
     """The queues whose tasks the worker takes. Empty: all queues."""
     code: bytes
-    """A digest of the worker's handlers and of the queues that its access key allows. The ledger keeps the
-    ``WorkerCode`` with both under this digest."""
+    """A digest of the worker's handlers and of the queues that its access key allows. The ledger finds the worker's
+    ``WorkerCode`` by this digest."""
     host: str
     """Its machine's name, for people."""
     release: str
     """Its release of Oncekeeper. While a worker of an old release has a lease, nodes avoid formats that it cannot
-    read, and the leader may put off the ledger's version 8 (node/views/cluster/old_workers.py)."""
+    read, and the leader may put off the ledger's upgrade to version 8 (node/views/cluster/old_workers.py)."""
     source: str = ""
     """A digest of its application's source. It tells apart versions that declare the same handlers. Empty: the
     worker has named none."""
@@ -210,11 +210,11 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
     """If the code that declares a schedule stops running, the leader deletes the schedule, or gives it the times
-    that the remaining code declares. But that code may only be restarting. So this keeps the schedule as it was, in
-    two cases: the code is the application's newest version, or the cluster has ever had a remote worker (any
-    schedule may then be that of a worker that has gone). If the code comes back within a day, the schedule goes on
-    after the ``last_ms`` that is kept here, or after its last firing if it has fired meanwhile under the remaining
-    code's times. Version 8."""
+    that the remaining code declares. But that code may only be restarting. So this record keeps the schedule as it
+    was. It is made if that code is the application's newest version. It is also made if the cluster has ever had a
+    remote worker, because any schedule may then belong to a worker that has gone. If the code comes back within a
+    day, the schedule goes on after the ``last_ms`` that is kept here, or after its last firing if it has fired
+    meanwhile under the remaining code's times. Version 8."""
 
     schedule: Schedule
     at_ms: int  # when it was set aside (ledger time)
@@ -222,8 +222,8 @@ class SetAside(msgspec.Struct, frozen=True, array_like=True):
 
 class Leap(msgspec.Struct, frozen=True, array_like=True):
     """A jump in a schedule's times, because the wall clock was changed or the cluster was down. A gap of missed
-    times counts only if it is over five minutes. The leader needs these to recognise a clock that comes back
-    (raft/ledger/leaps.py). Version 8."""
+    times counts only if it is over five minutes. The leader needs these records to notice when the wall clock
+    returns to an earlier setting (raft/ledger/leaps.py). Version 8."""
 
     left_ms: int
     """The schedule's ``last_ms`` before the jump (wall clock)."""
@@ -260,16 +260,16 @@ class Overlap(msgspec.Struct, frozen=True, array_like=True):
     task_ms: int = 0  # the time of that firing (wall clock)
     has_ended: bool = True
     """Whether ``task`` had ended when the ledger last looked, which it does once a minute. The ledger forgets ended
-    tasks after a time. Without this note it could then not tell this one from a task that has not started yet."""
+    tasks after a time. Without this field, a forgotten ``task`` would look like one that has not started yet."""
     in_a_row: int = 0
     """How many firings were left out because ``task`` had not ended. The next firing that makes a task resets
     it, and so does a change of ``rule`` or the schedule's deletion."""
-    held_since_ms: int = 0  # ledger time of the first of these; 0 if there is none
+    held_since_ms: int = 0  # ledger time of the first firing that ``in_a_row`` counts; 0: none
     skipped: int = 0
     """How many firings were ever left out because an earlier task had not ended."""
     skipped_ms: int = 0  # the due time of the last of these (wall clock); 0 if there is none
     behind: bytes = b""
-    """The id of the task that had not ended when that firing was left out."""
+    """The id of the task that had not ended when the firing at ``skipped_ms`` was left out."""
 
 
 class Firing(msgspec.Struct, frozen=True, array_like=True):

@@ -150,8 +150,9 @@ class LedgerState:
 
         No rule may depend on it, because it differs between replicas."""
         self.heard: dict[int, Heartbeat] = {}
-        """The last heartbeat of each live session, by its number; a Join counts as one. It tells the other nodes,
-        for example, which queues the node serves and which versions of the rules it knows.
+        """The last heartbeat of each live session, by its number; the command that opens the session counts as one.
+        It tells the other nodes, for example, which queues the node serves and which versions of the rules it
+        knows.
 
         No rule may depend on it, because a replica that started from a snapshot knows fewer heartbeats."""
         self.clocks: dict[int, int] = {}
@@ -159,9 +160,9 @@ class LedgerState:
         program is too old to send it, and no entry before its first heartbeat. The leader compares these to notice
         a clock that has jumped. Snapshots lack this table, so no rule may depend on it."""
         self.claim_times = ClaimTimes()
-        """When recent claims were asked for (the proposer's wall clock), by fence. If a suspect has left no record
-        in the user's database, that proves "no effect" only if the records are complete since that time. Snapshots
-        lack this table, so no rule may depend on it either."""
+        """When recent claims were asked for (the proposer's wall clock), by fence. A node may look for a suspect's
+        effect in the user's database. Finding no record proves "no effect" only if the records are complete since
+        the claim. Snapshots lack this table, so no rule may depend on it either."""
         self.wall_ms = 0
         """The wall clock (ms) that the proposal which is being applied carries from its proposer; 0 if that program
         is too old to send it. All replicas see the same time here, so rules may use it."""
@@ -209,15 +210,16 @@ class LedgerState:
         (raft/ledger/worker_codes.py)."""
         self.node_codes: dict[bytes, NodeCode] = {}
         """The versions of applications that nodes run, each with its handlers and their schedules, by the digest
-        that ``code_of`` and ``ranks`` use, too. An application's newest version stays even if no node runs it. Its
-        nodes may only be restarting, so the leader must know which schedules to keep in ``set_aside``."""
+        that ``code_of`` and ``ranks`` use, too. An application's newest version stays while ``ranks`` has it, even
+        if no node runs it. Its nodes may only be restarting, so the leader must know which schedules to keep in
+        ``set_aside``."""
         self.code_of: dict[str, bytes] = {}
-        """The digest that each node has declared last, by the node's name. Nodes that have gone are dropped when
-        a node next declares one."""
+        """For each node, by name: the digest of the application's version that it has declared last. Nodes that
+        have gone are dropped when any node next declares a version."""
         self.ranks: dict[bytes, int] = {}
         """For each version of the application, by a digest of handlers and source: a number that grows in the order
         in which nodes and remote workers first ran the versions. The highest is the newest. Of the versions that
-        nobody runs, only the newest are remembered (raft/ledger/code_versions.py)."""
+        nobody runs, only the 256 newest are remembered (raft/ledger/code_versions.py)."""
         self.handler_queues: dict[str, tuple[str, ...]] = {}
         """For each handler, the queues that versions of the application have declared for it. Handlers and queues
         are in the order in which they were last declared. If there are too many, the first ones are forgotten
@@ -235,16 +237,17 @@ class LedgerState:
         unless their handler has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py)."""
         self.firsts = FirstSubmits()
         """The task log may have several submits of one id, as Kafka does for a repeated idempotency key. For such
-        an id, this has a checksum of the first submit that asked to run, and a submit with another checksum cannot
-        run. It covers the handler, the arguments and a few options. If the log stores every submit, a person's
-        retry replaces the checksum by that of the retried message."""
+        an id, this has a checksum of the first submit for which a node asked for a claim or permit. A submit with
+        another checksum cannot run. The checksum covers the handler, the arguments and a few options. If the log
+        stores every submit, a person's retry replaces the checksum by that of the retried message."""
         self.executed = ExecutedSet(bloom_seed, settings.keyed_retention_ms)
         """The ids of the executed tasks. Keys are forgotten after their retention, range ids never."""
         self.key_keeping = KeyKeeping()
         """For how long each node wants executed keys to be remembered. The longest wish counts. The time in force,
         ``settings.keyed_retention_ms``, rises to it at once, or sinks to it slowly (raft/ledger/key_keeping.py)."""
         self.open: dict[int, IdIndex] = {}
-        """The claimed ids of each session or lease, by its number. Each index lists them by fence."""
+        """The claimed ids of each session or lease, by its number. An IdIndex groups ids under numbers: here, their
+        fences."""
         self.suspects: dict[str, IdIndex] = {}
         """The tasks in doubt, by the name of the node or remote worker that had claimed them. Each index lists them
         by fence."""
@@ -290,8 +293,9 @@ class LedgerState:
         """Warnings for people: the tasks whose attempt in ``overruled`` went on after all, so that they may have
         taken effect twice. A note stays until a person dismisses it, and for ``closed_retention_ms`` after that."""
         self.access: dict[str, Access] = {}
-        """The people and programs that have an access key of their own, by name. The cluster's token, and the
-        tokens of roles, work without being listed here. So an empty table neither opens nor locks the cluster."""
+        """The people and programs that have an access key of their own, by name. The shared secrets for the whole
+        cluster and for roles work without being listed here. So an empty table neither opens nor locks the
+        cluster."""
         self.schedules: dict[str, Schedule] = {}
         """The schedules, by name."""
         self.firings: dict[tuple[str, int], Firing] = {}
@@ -309,11 +313,11 @@ class LedgerState:
         (raft/ledger/leaps.py)."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, because the code that declares them
-        stopped running. If a rollback brings it back within ASIDE_MS (raft/ledger/schedules.py), they go on from
-        there. By name."""
+        stopped running. If that code runs again within a day (ASIDE_MS in raft/ledger/schedules.py), they go on
+        from this saved state. By name."""
         self.declared_index = 0
-        """The index of the last entry in which the leader changed the schedules that the code declares. A change
-        from a leader that has not seen this entry is refused. 0: there was none."""
+        """The index of the last entry in which the leader changed the schedules that the application declares. A
+        change from a leader that has not seen this entry is refused. 0: there was none."""
         self.tokens = Tokens(
             settings.tokens_per_proposer,
             settings.token_spans_max,
@@ -372,7 +376,7 @@ class LedgerState:
     def move(self, ids: Ids, count: int, old: TaskValue | None, new: TaskValue) -> None:
         """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``, or cancels them (see below).
 
-        ``count`` is the number of ids. No id may be in the batch twice."""
+        ``count`` is the number of ids. No id may occur twice."""
         # Somebody may have cancelled a running task (``stopped``), or the further attempts of one that runs or is
         # in doubt (``last_attempts``). If it would now wait for another attempt, it is cancelled instead.
         last_attempts = self.steering.last_attempts
@@ -528,8 +532,8 @@ class LedgerState:
         return None
 
     def _tidy(self, old: TaskValue) -> None:
-        """An index goes on listing ids whose value has changed. Removes these from the list that ``home(old)``
-        names, if that list is long and they are most of it."""
+        """An index goes on listing ids whose value has changed. If the list that ``home(old)`` names is long, and
+        over three quarters of it are such ids, this removes them."""
         if isinstance(old, Suspect) and old.node not in self.suspects:
             return
         if (home := self.home(old)) and home[0].wasteful(home[1]):

@@ -21,20 +21,21 @@ class PartitionView(msgspec.Struct, frozen=True):
     frontier: int
     """The next offset to be read."""
     waiting: int = 0
-    """This field and the next three divide up the unfinished tasks that the node has read from the log, or has
-    ``in_hand``. Other tasks in the store are not counted. This one counts those that wait for a worker, other
-    tasks, a permit, a paused queue or a node that can run them, or on disk for lack of room."""
+    """Each unfinished task that the node has read from the log, or has ``in_hand``, counts in one of ``waiting``,
+    ``delayed``, ``running`` and ``suspect``. Other tasks in the store are not counted. ``waiting`` counts those
+    that wait for a worker, other tasks, a permit, a paused queue or a node that can run them, and those that stay
+    on disk for lack of memory."""
     delayed: int = 0
     """Those that wait for a time, as before a retry, or that have their permit and wait for a limit of their value.
     Also those that are being written to the store with a due time, or whose due time is being looked up there."""
     running: int = 0
-    """All that the other three do not count. They may also be being claimed or settled, run on another node, or be
-    on their way from the store."""
+    """All that the other three do not count: tasks that run here or on another node, are being claimed or settled,
+    or are on their way from the store."""
     suspect: int = 0
     """Those whose attempt has no known result, so that they may or may not have taken effect."""
     in_hand: int = 0
-    """How many tasks of the store the node has taken up because their wait there may be over, whether it has them
-    in memory or not. Their rows are still there, so a count of the store includes them, too."""
+    """How many tasks of the store the node is dealing with, because their wait there may be over. It need not have
+    fetched them yet. Their rows are still there, so a count of the store includes them, too."""
     in_hand_untimed: int = 0
-    """Those of them that did not wait for a time, but for a paused queue, room in memory, a permit or other
-    tasks."""
+    """The tasks of ``in_hand`` that did not wait for a time, but for a paused queue, room in memory, a permit or
+    other tasks."""

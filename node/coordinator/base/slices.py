@@ -169,12 +169,13 @@ class TaskSlice(msgspec.Struct, eq=False):
     (``fingerprints``). A later submit must not run (node/coordinator/waiting/later_submits.py). If the ledger has
     dropped the checksum of an executed id, a task that became ready within the last day counts as a later submit.
     If the id never had a checksum, only a task whose id was chosen by a program other than Oncekeeper's client may
-    be a later submit. The node searches the log for the first submit, to compare the two, in these cases:
+    be a later submit. In two cases, ``ready_ms`` then decides whether the node searches the log for the first
+    submit, to compare the two:
 
     - if the id was cancelled before any claim: when the task came after that cancel (a delayed task, or one with
       ``after``, is judged by its submit time instead);
     - if the id was executed or merged: unless the task was ready before the ledger began to record checksums, or
-      before its last recovery from a backup."""
+      before its last recovery from a backup (whose claims have none)."""
     weight: int = 0
     """The bytes of all bodies of the batch, because the piece keeps them all in memory. If the batch waits for very
     many tasks (``batch.after``), the text that records their order counts, too. 0 if that is at most 1 KiB per
@@ -196,9 +197,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     Oncekeeper, and may be set up to empty their queues in a fixed order. They tell the node that order, and a queue
     that is earlier in it is more urgent (node/coordinator/scheduling/urgency.py)."""
     lift: tuple[int, int] | None = None
-    """If the level of urgency was raised against starving: (the tasks' own level, the raised one). None: it was
-    not. ``sort_key`` has only the raised level, and a debounced task gets a new key each time that it is queued
-    again. From this field the new key gets the raised level back. Means nothing without a ``sort_key``."""
+    """If the level of urgency was raised so that the tasks do not starve: (the tasks' own level, the raised one).
+    None: it was not. ``sort_key`` has only the raised level, and a debounced task gets a new key each time that it
+    is queued again. From this field the new key gets the raised level back. Means nothing without a
+    ``sort_key``."""
     overtaking: tuple[int, float, object] | None = None
     """Waiting tasks earn credit towards a ``lift`` when more urgent tasks keep *passing* (overtaking) them. This
     field saves that progress while the waiting tasks are being claimed or are lent, so that they need not earn it
@@ -225,10 +227,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     """A cache of ``ids``."""
     is_chained: bool = False
     """Whether the tasks wait (``batch.after``) for exactly the batch that stands before them in their partition.
-    Then this node will probably run those, too, and need not ask the cluster for prompt updates of the ledger. It
-    is set only if one read brought both batches, and not if the tasks also wait for all that the other batch
-    submits. Such tasks are never joined. It is only a hint: ``part`` does not copy it, and a wrong False just costs
-    more messages."""
+    Then this node will probably run that batch, too, and so learn of its end without asking the cluster for prompt
+    updates of the ledger. It is set only if one read brought both batches, and not if the tasks also wait for all
+    that the other batch submits. Such tasks are never joined. It is only a hint: ``part`` does not copy it, and a
+    wrong False just costs more messages."""
     _fingerprints: Sequence[bytes] = ()
     """A cache of ``fingerprints``."""
     may_be_repeat: bool = False
@@ -249,8 +251,8 @@ class TaskSlice(msgspec.Struct, eq=False):
         return self._ids
 
     def id_at(self, offset: int) -> TaskId:
-        """Returns the id of the task at this offset of the partition. Not for a JoinedSlice: it relies on a batch
-        of the log, which has one run of range ids, or only keyed ids."""
+        """Returns the id of the task at this offset of the partition. Do not call it on a JoinedSlice: this method
+        needs a batch as the log stores it, which has one run of range ids, or only keyed ids."""
         ids = self.batch.ids
         at = self.at + offset - self.offset
         return ids.keys[at] if ids.keys else ids.runs[0][0] + at
@@ -267,9 +269,9 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def first_submit_ms(self) -> int | None:
-        """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``, so a claim on all of these
-        came later. When they are in doubt, that tells how far back a check must look for their effect. None: there
-        is no such task. 0: a message has no submit time."""
+        """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``. None of these was claimed
+        earlier. When they are in doubt, this time tells how far back a check must look for their effect. None:
+        there is no such task. 0: a message has no submit time."""
         return None if self.may_be_repeat else self.batch.submitted_ms
 
     @property
@@ -363,8 +365,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
     ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
     and may have gaps; ``offset`` is the lowest. ``ready_ms`` is that of the task that was joined first. Code that
-    stores a task, or names its place, takes ``unjoined``. A part with one task is a usual slice again, with the
-    options (the *header*) that the task has in the log.
+    stores a task, or needs its offset or row, calls ``unjoined`` first. A part with one task is a usual slice
+    again, with the options (the *header*) that the task has in the log.
 
     Tasks from the store have a row each, and ``row`` is just one of these. So it tells why the tasks have waited,
     but not where they stand.
@@ -435,8 +437,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
 def is_delayed(batch: TaskBatch) -> bool:
     """Whether the tasks have a due time that still counts. With ``when_due="enqueue"``, a task is appended to the
-    log again when it is due. That copy is marked ENQUEUED, and does not wait again. So is the copy of a due task
-    that is parked, or moved to another node."""
+    log again when it is due. That copy is marked ENQUEUED, and does not wait again. The copy of a due task that is
+    parked, or moved to another node, has that mark, too."""
     return bool(batch.due_ms) and batch.then != ENQUEUED
 
 

@@ -7,10 +7,10 @@ the other offers of the same queue (of all queues if ``is_strict``), this is the
 level of the requested offer. An owner that has nothing so urgent lends nothing, and answers with what it offers
 now.
 
-A higher level is more urgent. It comes from the priority, then from the order of queues in Celery's workers. Its
-lowest bit says that the task goes ahead of its own queue, as a delayed one does when it is due. An offer's
-``waited_ms`` is how long its first task has waited, plus a fixed amount for each level. That amount is far above
-any real wait.
+A higher level is more urgent. It comes first from the task's priority. Next comes the order in which workers of
+Celery, another task system, want to empty their queues, if they name one. The level's lowest bit says that the task
+goes ahead of the others in its queue, as a delayed one does when it is due. An offer's ``waited_ms`` is how long
+its first task has waited, plus a fixed amount for each level. That amount is far above any real wait.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from oncekeeper.node.coordinator.scheduling.urgency import between_queues, least
 
 class OfferedLevels:
     def __init__(self, offers: Iterable[Offer], is_strict: bool) -> None:
-        """``is_strict``: whether levels count between queues, as for Celery's workers that are configured as for
-        Redis. Otherwise even a priority counts only within its queue."""
+        """``is_strict``: whether levels count between queues, which Celery's workers may ask for. Otherwise even a
+        priority counts only within its queue."""
         self._in_queue: defaultdict[str, list[int]] = defaultdict(list)
         """The level of each offer, by queue, in rising order."""
         self._in_all: list[int] = []

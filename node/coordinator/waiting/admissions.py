@@ -6,7 +6,7 @@ that make up the value. A task may start only with a *permit* for its value, and
 handler's *rule* says how many permits a value has. With ``unique`` or ``debounce`` it *merges* tasks, so that one
 runs in place of several: the first with ``unique``, and the newest, after a wait, with ``debounce``. The lines of a
 *group* take turns to ask. Their first tasks agree in partition, handler, queue, and whether they need a new permit
-(``adds``).
+(``adds``); a task that will be merged usually needs none.
 
 A *proposal* is the commands that the node sends to the ledger together. A *settlement* tells the ledger how a task
 has ended, which may free its permit; a *closing* is one that waits to be proposed. After a success, the request for
@@ -47,9 +47,9 @@ TASKS_MAX = 4_096  # how many tasks ask for a permit in one proposal
 COMMANDS_MAX = 500  # once a proposal has so many Admit commands, no further group adds any
 PAUSED_PERMITS_MAX = PERMITS_MAX // 2
 """While the ledger has this many permits in all (half of its maximum), tasks of paused queues get no new ones. Such
-tasks are not claimed, so they keep their permits. The usual bound on unclaimed permits does not help, because it
-holds for each partition, handler and queue by itself. Many paused queues together could take all permits of the
-ledger, and stop every handler with ``per``."""
+tasks are not claimed, so they keep their permits. The bound on unclaimed permits (see ``Admissions._asked``) does
+not help, because each combination of partition, handler and queue has its own. Many paused queues together could
+take all permits of the ledger, and stop every handler with ``per``."""
 REST_MS = 100
 """After the ledger has refused a request for permits as a whole, the next one waits for so long."""
 
@@ -251,9 +251,9 @@ class Admissions:
             rule = head.rule
             if rule.debounce_ms and lines.strays.has_other_lines(line.key):
                 # With ``debounce`` the newest task replaces the others, and usually many ask at once. But this
-                # value also has tasks in another partition (*strays*, whose submitter did not know the rule). A
-                # stray may be older than our later tasks. If one of these started before the stray has asked for a
-                # permit, the older arguments would run last. So take only one task.
+                # value may also have tasks in another partition (*strays*, whose submitter did not know the rule).
+                # A stray may be older than our later tasks. If a later task started before the stray has asked for
+                # a permit, the older arguments would run last. So take only one task.
                 count = 1
             tasks = lines.take(line, line.next_tasks(head, count if rule.merges or count < free else free))
             for task in tasks:
@@ -273,9 +273,10 @@ class Admissions:
 
     def answered(self, admitting: Admitting, answer: object, now_ms: int) -> Sequence[Span]:
         """Lets the lines ask again, and returns the ledger's outcomes for the tasks. If a task got no permit
-        (LIMITED), its line still has its offset, but not its message. So the line waits until the caller gives the
-        task back (``LineUp.add``). If the whole command was refused, all are LIMITED. Each Span has the outcome of
-        some consecutive tasks. The result is empty if this node has lost the partition meanwhile."""
+        (LIMITED), the line keeps the task's place (its offset), but not its message. So the line waits until the
+        caller gives the task back (``LineUp.add``). If the whole command was refused, all are LIMITED. Each Span
+        has the outcome of some consecutive tasks. The result is empty if this node has lost the partition
+        meanwhile."""
         self._asked -= Counter({(admitting.partition, admitting.handler, admitting.queue): admitting.counted})
         if not isinstance(answer, Answered):
             answer = Answered((Span(len(admitting.tasks), Outcome.LIMITED),))

@@ -29,9 +29,9 @@ class Confirmations:
         """How many tasks the pieces in ``unasked`` have. node/coordinator/line_up.py uses this count to bound
         memory: once it reaches UNCONFIRMED_MAX, one kind of task goes on without a Confirm.
 
-        These are tasks that another node may have forwarded to this one, and that need a *permit*: the ledger's
-        permission to run under an order or limit, as for each customer. They would wait for a Confirm because the
-        replica may not show yet that they have their permit."""
+        That kind is a task that another node may have forwarded to this one, and that needs a *permit*: the
+        ledger's permission to run under an order or limit, as for each customer. Below that bound it may wait for a
+        Confirm, because the replica may not show yet that it has its permit."""
 
     def wait(self, piece: TaskSlice) -> None:
         """Lets the piece wait for the next Confirm."""
