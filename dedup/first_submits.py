@@ -16,10 +16,10 @@ A fingerprint is two checksums: that of handler and arguments, and that of the o
 tasks to wait for, and what to do if one of these fails (oncekeeper/log/fingerprints.py). It is kept until its task
 is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days.
 
-A node drops a later submit if it has the same handler and arguments as the first, even with other options. A later
-submit with another handler or other arguments becomes a dead letter (fails for good). As an exception, the node
-drops it, too, if its id is a key and its submitter tolerates such a conflict: the submitter has said that the first
-submit may have any arguments, or it is the cluster itself or the Celery adapter.
+Of records with the same fingerprint any one may run, but only one. A node drops a later submit that differs from
+the first only in its options. One with another handler or other arguments becomes a dead letter (fails for good).
+But the node drops that, too, if its id is a key and its submitter tolerates the conflict. The cluster itself and
+the Celery adapter always do; other submitters can say so in the record.
 """
 
 from __future__ import annotations
@@ -139,10 +139,10 @@ class FirstSubmits:
         cancelled task only for a time. raft/ledger/fingerprints.py also adds keys directly, without ``bind``."""
         self.numbers: RunMap[bool] = RunMap()
         """All range ids that were ever bound; the value is always True. Nodes send a fingerprint for each record
-        with such a number. So if another producer has used the number first, the record of its rightful owner is
-        compared, too, however late it comes. If another producer chooses a used number that is not here, the node
-        searches the log for the first submit, unless that producer's record may itself be the first (see
-        ``unknown_until`` and ``unknown_until_ms``)."""
+        with such a number. So if another producer has used the number first, the record for which the cluster gave
+        out that number is compared, too, however late it comes. If another producer chooses a used number that is
+        not here, the node searches the log for the first submit, unless that producer's record may itself be the
+        first (see ``unknown_until`` and ``unknown_until_ms``)."""
         self._recent = list(row.recent)
         """The checksums of executed tasks' arguments, for at most two periods, the newest first. A period is
         dropped when a third begins, or twice RECENT_MS after its start."""
@@ -170,8 +170,8 @@ class FirstSubmits:
             self.numbers.set(ids_of([task_id]), True)
 
     def has_any(self, ids: Ids) -> bool:
-        """Whether one of the keys is bound now, or one of the numbers ever was. Nodes rely on the second part to
-        notice that a number was used before."""
+        """Whether one of the keys is bound now, or one of the numbers ever was. So nodes notice that a number was
+        used before."""
         if ids.keys and not self.bound.keys().isdisjoint(ids.keys):
             return True
         return bool(ids.runs and self.numbers) and any(was for _, was in self.numbers.spans(ids))

@@ -1,10 +1,10 @@
 """A map from task ids to values, which stores neighbouring ids with an equal value as one entry.
 
 The ledger (the replicated record of tasks) keeps task states, such as "claimed", in such a map. A *range id*
-is a number, and consecutive ones are one *run*, of any length. A run is set, read and removed as a whole, not id by
-id. A *keyed id* (or *key*) is 16 bytes: the hash of an idempotency key, or random. It has no neighbours, so each is
-an entry of its own. ``Ids`` is a batch of both kinds: runs as (start, count), and then keys. A *span* is (how many
-ids in a row, their common value).
+is a number, and consecutive ones are one *run*, of any length. One operation sets, reads or removes a run or any
+part of it, without a loop over its ids. A *keyed id* (or *key*) is 16 bytes: the hash of an idempotency key, or
+random. It has no neighbours, so each is an entry of its own. ``Ids`` is a batch of both kinds: runs as (start,
+count), and then keys. A *span* is (how many ids in a row, their common value).
 
 Range ids are stored in three parallel lists, ascending: the start of each run, its end (exclusive), its value. Runs
 never overlap, none is empty, and two runs that touch have unequal values. So equal content has exactly one
@@ -120,7 +120,7 @@ class RunMap[V]:
     def each_key(self) -> Iterator[tuple[bytes, V]]:
         """Yields (key, value), ascending."""
         keys = iter(self._keyed)
-        # No other thread can run during a call of ``sorted``, so each call gets only a few keys.
+        # No other thread can run during a call of ``sorted``, so each call gets only a part of the keys.
         parts = [sorted(islice(keys, _SORTED_AT_ONCE)) for _ in range(0, len(self._keyed), _SORTED_AT_ONCE)]
         for key in merge(*parts):
             yield key, self._keyed[key]

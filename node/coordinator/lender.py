@@ -92,7 +92,7 @@ class Lender:
     def _take(self, wish: Wish) -> Iterator[TaskSlice]:
         """Takes the tasks to lend out of their lane, in their order. With ``wish.waited_ms``, only those that have
         waited at least so long. The wait counts from ``sort_key[0]``: the time since which a task is ready
-        (monotonic clock), moved far back if it has a higher priority."""
+        (monotonic clock), minus a huge amount for each level of priority."""
         now_ms = self._state.now_ms
         count = wish.count
         room = LOAN_BYTES_MAX
@@ -120,7 +120,7 @@ class Lender:
             self._intake.back(piece)
 
     def _may_lend(self, piece: TaskSlice) -> bool:
-        """A task may be so old that the ledger has forgotten whether it ran. Then its owner does not start it, but
+        """A task may be so old that the ledger has forgotten whether it ran. Then this node does not start it, but
         puts it *in doubt*: it waits until a person or the handler's option ``on_doubt`` decides whether it runs. A
         borrower could not see that the task is so old, so such tasks are not lent."""
         if self._state.partitions.may_have_run(piece):
@@ -172,8 +172,8 @@ class Lender:
 
     def _take_back(self, piece: TaskSlice, lent: _LentAt) -> None:
         """Tasks that have failed at the borrower wait for their retry by this node's clock, as if they had failed
-        here. The ledger's clock moves in steps, so by that alone they could start early. If a person has changed
-        their due time (a *reschedule*), that time counts instead."""
+        here. The ledger's clock moves in steps, so by that alone they could start early. This node does not time
+        that wait if a person has changed their due time (a *reschedule*), or has tried to."""
         for part, wait_ms in divided(piece, self._ledger.retry_waits(piece.ids, lent.applied_index)):
             if wait_ms and not self._ledger.has_reschedules(part.ids):
                 part.enter(SliceState.SORTING)

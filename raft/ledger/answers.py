@@ -9,9 +9,9 @@ A *claim* is the right to run a task, and its *fence* is the index of the entry 
 node's *session* or a remote worker's *lease*; the field ``session`` has the number of either. A holder that has
 gone silent is *absent* while its tasks may still run.
 
-A *suspect* is a task in doubt, and *testimony* is its holder's report on it. A task's *value* is the arguments that
-its handler's option ``per`` names, such as one customer. To start, the task needs a *permit* under that value's
-limits. Of *merged* tasks one runs, and *stands for* the others.
+A *suspect* is a task *in doubt*: nobody knows whether its attempt took effect. *Testimony* is its holder's report
+on it. A task's *value* is the arguments that its handler's option ``per`` names, such as one customer. To start,
+the task needs a *permit* under that value's limits. Of *merged* tasks one runs, and *stands for* the others.
 
 A *range id* is a task's id that is a number; the others are 16 bytes. ``now_ms`` is the ledger's own clock (*ledger
 time*), which only the command ``Advance`` moves. "Version N" means that an outcome occurs only from version N of
@@ -39,13 +39,15 @@ class Outcome(IntEnum):
     GRANTED = 1
     """fence = the claim's fence; detail = the attempt to run, from 1. A session that asks again for its own open
     claim gets the same answer. A repeated claim for a lease gets HELD."""
-    EXECUTED = 2  # the task has succeeded or counts as done, or the task that stood for it has
+    EXECUTED = 2
+    """The task has succeeded, or counts as done: for example, a person has resolved a doubt so, or the task that
+    stood for it has succeeded."""
     HELD = 3
     """The task is claimed; detail = the number of the session or lease that holds the claim, which may be absent.
     In two other cases detail = 0. To a ``Hold``: another reschedule of the task has the turn. To an ``Admit`` with
     a debounce (the newest task of a value stands for the older ones): a newer task would stand for this one, but
     somebody has cancelled it while it runs. This task must wait until the newer one has ended."""
-    SUSPECT = 4  # nobody knows whether its attempt took effect; fence = that of the attempt's claim
+    SUSPECT = 4  # fence = that of the claim whose attempt is in doubt
     CANCELLED = 5
     """The task was cancelled, has expired, or is a dead letter that was closed (given up for good). A ``Revive``
     with ``reopens`` (it revives closed dead letters, too) also gets this for a dead letter that has ended again
@@ -142,8 +144,8 @@ class Stale(msgspec.Struct, frozen=True, array_like=True, tag="f"):
     after the last time, or the schedule was deleted, paused or changed meanwhile. From version 7 on, the command
     may also name the last time that it expects, and gets this answer if the schedule has another.
 
-    The leader keeps the schedules as the application's code declares them. Its commands for that get this answer if
-    it has not seen the latest change of the declared schedules.
+    The leader creates, changes and deletes schedules to match those that the application's code declares. Such a
+    command gets this answer if the leader has not seen the latest change of the declared schedules.
 
     After a jump of the wall clock, the leader may move a schedule's last time. That command gets this answer if the
     schedule or its last time has changed meanwhile. It also does if the last time would move to before the last

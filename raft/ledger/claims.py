@@ -10,8 +10,8 @@
 A *claim* is the right to run a task. A node asks for it in the name of its *session*, its registration in the
 *ledger* (the replicated record of tasks), and *settles* it with the result of the attempt. A *suspect* is a task of
 which nobody knows whether it took effect. Its handler's *check* (a function that looks for the effect), its policy
-for doubts or a person may resolve that. If a task was cancelled during its attempt, each arrow above that leads to
-"waiting" leads to "cancelled" instead.
+for doubts or a person may resolve that. If a task or its further attempts were cancelled during an attempt, each
+arrow above that leads to "waiting" leads to "cancelled" instead.
 
 A task's *past* is what the ledger remembers of its earlier attempts. A variable ``value`` is an id's state in the
 ledger; None if the id is new, executed, or a number that was never given out (``state.unknown`` tells which).
@@ -30,7 +30,8 @@ and any node may settle it in the lease's name (raft/ledger/leases.py).
 
 A claim may be granted only in part. The limit of a queue or handler (a *scope*) may allow no more
 (raft/ledger/limits.py). Or the handler limits or orders the tasks of each customer or the like (its option
-``per``), and a task lacks the *permit* for that (``state.values``, raft/ledger/values.py).
+``per``), and a task lacks the *permit* for that. ``state.values`` has the permits, and not the ids' states
+(raft/ledger/values.py).
 
 The *fence* (fencing token) of a claim is the index of the ledger's entry that granted it. One entry never grants an
 id twice: if it has granted and freed the id, the next claim gets EARLY. So the fences of an id strictly grow. A
@@ -122,8 +123,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
         # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Nodes always
         # claim such a program's tasks with a checksum (*fingerprint*, see ``_claim_parts``). So if the id of such a
-        # task was claimed without one, a node concludes that another task had the id first. It skips the new task
-        # if both are alike, and else marks it as dead.
+        # task was claimed without one, a node concludes that another task had the id first. It drops the new task
+        # if both have the same handler and arguments, and else records it as failed, under a new id.
         #
         # That conclusion is wrong for the claims of a *recovery*, which rebuilds a lost ledger, and claims all
         # tasks without fingerprints. Only a recovery names ANY_REVISION. So note this claim's index and wall clock

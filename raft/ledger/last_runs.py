@@ -3,13 +3,15 @@
 A task's *value* is the arguments that its handler's option ``per`` names, such as one customer. The *ledger* is the
 replicated record of tasks. With the option ``debounce``, only a value's newest task shall run. But a task may ask
 for its *permit* to run after a newer one was executed: it had a delay, it waited for other tasks, or a person has
-retried it. Then it counts as executed without a run, because its arguments would replace the newer ones.
+retried it. Then it counts as executed without a run, because a run with its old arguments could undo the newer
+task's work.
 
 To notice that, the ledger must know the value's last run, but it cannot remember that of all values. So it keeps
 two lists. One has the values for which a late task is *expected*: a task with a permit has failed or was cancelled,
-so a person may retry it; or a node has reported that a task may start before an older one that still waits. The
-other list has the values that have run most recently. It covers the retry of a task that was cancelled before it
-asked for a permit. The ledger cannot expect such a task, because it learns a task's value only from that request.
+so a person may retry it; or a node has reported that a task is perhaps overtaking an older one that still waits.
+The other list has the values that have run most recently. It covers the retry of a task that was cancelled before
+it asked for a permit. The ledger cannot expect such a task, because it learns a task's value only from that
+request.
 """
 
 from __future__ import annotations

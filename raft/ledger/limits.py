@@ -29,8 +29,8 @@ in that time (a sliding window log). Two things could make the tasks start close
 So the ledger remembers each grant for W + ``start_within_ms`` after the second step. The price is that a queue that
 always has work starts slightly fewer than N tasks in a window.
 
-**Refused sessions queue up.** Such a session gets a *ticket*: a place in the *limit queue*, which holds
-sessions, not tasks (raft/ledger/limit_queue.py). A ``Waiter`` names the session, its pool of workers and the
+**Refused sessions queue up.** A session that a limit refuses gets a *ticket*: a place in the *limit queue*, which
+holds sessions, not tasks (raft/ledger/limit_queue.py). A ``Waiter`` names the session, its pool of workers and the
 scopes, and its *sort key* says how urgent and how old its first task is. Before version 6 of the ledger's rules,
 under which old entries are still replayed, the refused sessions take turns in each scope (``Usage.waiting``).
 """
@@ -278,8 +278,8 @@ class LimitTable:
             usage.grants.append(grant)
 
     def refused(self, ticket: LimitTicket, got: int, version: int) -> None:
-        """Gives this ticket to a session that got fewer tasks than it asked for. ``got``: how many. If it got any,
-        it has had its turn, and first loses the place that it had."""
+        """Gives this ticket to a session that got fewer tasks than it asked for. ``got``: how many it got. If it
+        got any, it has had its turn, and first loses the place that it had."""
         if got:
             self.satisfied(ticket.waiter)
         if version >= LIMIT_QUEUE_SINCE:
@@ -297,8 +297,8 @@ class LimitTable:
                 self.usage[scope].waiting.pop(waiter.session, None)
 
     def release(self, ids: Ids) -> list[str]:
-        """Stops counting these ids as running, because their claims have closed. Returns the scopes for which some
-        session waits now."""
+        """Stops counting these ids as running, because their claims have closed. Returns those of their scopes for
+        which some session waits now."""
         awaited: list[str] = []
         for count, scopes in self.charged.spans(ids):
             for scope in scopes or ():

@@ -4,8 +4,9 @@ The *ledger* is the replicated record of who may run which task, and how tasks h
 schedules. A *firing* is one time at which a schedule submits its task. An *entry* is one batch of commands in the
 Raft log. ``name`` is always the schedule's name, and ``by`` names who has asked; a schedule keeps it for display.
 
-A schedule fires only after its *last time* (wall clock). That is the last due time that has fired or was left out;
-or, if later, when the schedule got its times or was resumed, or the time to which ``MoveSchedule`` has moved it.
+A schedule fires only for times after its *last time* (wall clock). That is the last due time that has fired or was
+left out. But it is at least the time when the schedule got its *times* (``when`` and ``zone``) or was resumed, or
+the time to which ``MoveSchedule`` has moved it.
 
 The answer is Done, Rejected if the command breaks a rule, or Stale if the sender's view of the schedule is
 outdated. raft/ledger/schedules.py applies these commands.
@@ -32,17 +33,17 @@ class Timetable(msgspec.Struct, frozen=True, array_like=True):
     body: bytes  # the task's arguments, as JSON, which may be encrypted
     ttr_ms: int = 0  # the task's time limit; 0: the handler's own
     catch_up: str = "latest"
-    """What to do when the oldest overdue firing is *missed*, which means later than the leader's setting
-    ``schedule_late_ms`` allows, as after an outage. "none" leaves out all overdue firings, "latest" all but the
-    newest, and "all" runs the newest 1,000. If none is missed, all fire late; but with more than 1,000 overdue,
-    this option applies anyway."""
+    """What to do when the oldest overdue firing is *missed*, which means overdue by more than the leader's setting
+    ``schedule_late_ms``, as after an outage. "none" leaves out all overdue firings, "latest" all but the newest,
+    and "all" runs the newest 1,000. If none is missed, all fire late; but with more than 1,000 overdue, this option
+    applies anyway."""
 
 
 class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     """Creates a schedule, or changes it. Rejected if the schedule has another ``owner``.
 
-    After a change of ``when`` or ``zone``, the schedule does not fire for times up to ``now_ms``, unless it gets
-    back the times that were set aside (``sets_aside``).
+    A schedule that is new, or gets another ``when`` or ``zone``, does not fire for times up to ``now_ms``, unless
+    it gets back the times that were set aside (``sets_aside``).
     """
 
     name: str
@@ -59,7 +60,7 @@ class PutSchedule(msgspec.Struct, frozen=True, array_like=True, tag="P"):
     sets_aside: bool = False
     """Counts only if this command changes ``when`` or ``zone``. True: the ledger keeps the schedule's former form
     for a day, because a rollback may bring back the code that declared it. If the next PutSchedule of this name has
-    the former owner and times, the schedule goes on after the former form's last time, or after its last firing if
+    the former owner and times, the schedule goes on after the former form's last time, or after the last firing if
     that is later. ``catch_up`` decides which of the due times since then still fire. A pause, a resume or a
     MoveSchedule drops the former form. Version 8."""
 
@@ -80,8 +81,8 @@ class DeleteSchedule(msgspec.Struct, frozen=True, array_like=True, tag="D"):
 class MoveSchedule(msgspec.Struct, frozen=True, array_like=True, tag="MS"):
     """The leader sends this when the wall clock has jumped: the schedule goes on with the times after ``to_ms``
     (raft/ledger/leaps.py). A move back to before the last firing lets times fire again, under new ids
-    (``Launched.era``). It is Stale while a firing of the schedule still waits for ``Launched``, because that task's
-    id must not change. Version 8."""
+    (``Launched.era``). Such a move is Stale while a firing of the schedule still waits for ``Launched``, because
+    that task's id must not change. Version 8."""
 
     name: str
     revision: int  # as ``Fire.revision``: Stale if the schedule was changed or moved since
@@ -104,9 +105,9 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     """Decides that a schedule fires for the time ``at_ms`` (wall clock). Done the first time, Stale if it is
     repeated, or if the schedule is paused or deleted.
 
-    The ledger keeps the firing with its task until ``Launched``, or until it forgets the deleted schedule. So if
-    the leader dies, the next leader appends the task as it was decided, even if the schedule has changed.
-    The answer is also Done if the ledger leaves the firing out because of ``overlap``.
+    The ledger keeps the firing with its task until ``Launched``, or until the schedule is deleted and no longer
+    kept (``sets_aside``). So if the leader dies, the next leader appends the task as it was decided, even if the
+    schedule has changed. The answer is also Done if the ledger leaves the firing out because of ``overlap``.
     """
 
     name: str
@@ -117,9 +118,9 @@ class Fire(msgspec.Struct, frozen=True, array_like=True, tag="F"):
     runs: bool = True  # False: this time is left out because of ``catch_up``, and no task is made
     missed: int = 0
     """How many earlier firings ``catch_up`` leaves out, plus this one if ``runs`` is False. The ledger adds them to
-    the schedule's count. If there are any, and ``at_ms`` is over five minutes after the schedule's last time, the
-    ledger also remembers that gap. The wall clock may have wrongly jumped ahead. If it is then corrected, the gap
-    tells the leader where the schedule stood before (raft/ledger/leaps.py)."""
+    the schedule's count of missed firings. If there are any, and ``at_ms`` is over five minutes after the
+    schedule's last time, the ledger also remembers that gap. The wall clock may have wrongly jumped ahead. If it is
+    then corrected, the gap tells the leader where the schedule stood before (raft/ledger/leaps.py)."""
     after_ms: int = 0
     """The schedule's last time, as the leader knew it. Stale if the ledger has another time by now, so that a
     replaced leader cannot count times as missed which its successor has fired. 0: no such condition. Version 7."""

@@ -117,9 +117,9 @@ def _has_times_of(schedule: Schedule, timetable: Timetable) -> bool:
 
 def _begin_change(state: LedgerState, command: PutSchedule | DeleteSchedule) -> bool:
     """Returns False if the sender has not seen the last entry that changed the schedules which the code declares
-    (``declared_index``), because an outdated leader must not undo a newer change. An earlier change in the present
-    entry does not count. Otherwise sets ``declared_index`` to the present entry, and drops the schedules that were
-    set aside too long ago.
+    (``declared_index``), because an outdated leader must not undo a newer change. Otherwise sets ``declared_index``
+    to the present entry, and drops the schedules that were set aside too long ago. The later commands of that entry
+    then pass without a check.
 
     ``seen_index`` is the last entry that the leader had applied. It is 0 in a person's command. For such a command,
     and before version 8 (RANKS_SINCE), this function checks and changes nothing, and returns True."""
@@ -147,9 +147,9 @@ def _is_over(state: LedgerState, aside: SetAside) -> bool:
 
 
 def _take_aside(state: LedgerState, name: str, owner: str) -> Schedule | None:
-    """Removes what was set aside under this name. Returns it if it has this owner (never so for ""), and is at most
-    ASIDE_MS old. Otherwise returns None. If it discards a schedule in this way, and no other has the name now, it
-    also drops the ledger's other records of that name, except the era."""
+    """Removes what was set aside under this name. Returns that schedule if it has this owner (none has ""), and was
+    set aside at most ASIDE_MS ago. Otherwise discards it, and returns None. Unless a present schedule has the name,
+    that also drops the name's firings and other records, except the era."""
     aside = state.set_aside.pop(name, None)
     if aside is None:
         return None
@@ -247,8 +247,8 @@ def fire(state: LedgerState, command: Fire) -> Done | Stale:
             note_task(state, name, overlap, at_ms)
     if command.missed:
         # Remember the span of missed times, if it is over five minutes. The cause may be a wall clock that was
-        # wrongly set ahead. When that clock is later set back, the leader sees from the span that this undoes a
-        # jump ahead.
+        # wrongly set ahead. If that clock is then corrected, the span tells the leader where the schedule stood
+        # before.
         note_gap(state, name, last_ms, at_ms)
     state.schedules[name] = replace(
         known, fired_ms=at_ms, fired=known.fired + runs, missed=known.missed + command.missed

@@ -53,18 +53,17 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     count: int
     """How many such tasks wait in that node's memory. It may refuse to lend some of them."""
     waited_ms: int
-    """How urgent the first of them is; higher is more urgent. It is how long the task has waited, plus a huge
-    amount for each level of urgency, so it can be negative. It is no point in time, so the nodes' clocks need not
-    agree.
+    """How urgent the first of them is; higher is more urgent. It is how long the task has waited, plus its
+    *level* times 2**44, so the wait decides only within a level. Levels can be negative. This number is no point in
+    time, so the nodes' clocks need not agree.
 
-    A level may be raised, so that no task starves. Otherwise, the first of these that differs decides
-    (node/coordinator/scheduling/urgency.py):
+    A task that others keep passing may be raised to their level. Otherwise, the first of these that differs decides
+    which level is higher (node/coordinator/scheduling/urgency.py):
 
     - the task's priority;
     - its queue's place in a fixed order, earlier first. Only workers of Celery, another task system, can ask for
       such an order. Without one, all queues are equal here;
-    - whether the task goes ahead of the others in its queue, as a delayed task does when it is due;
-    - the real wait."""
+    - whether the task goes ahead of the others in its queue, as a delayed task does when it is due."""
 
     @property
     def kind(self) -> Kind:

@@ -8,8 +8,8 @@ cluster. A *seat* names the remote worker that gets a task.
 
 A handler begins in the I/O lane if it is no coroutine, and has neither the option ``kind`` nor ``isolate``. If its
 tasks turn out to need much processor time (they *compute*), it moves to the lane COMPUTING, if the node has that
-lane, and moves back when it stops computing. Its tasks move with it, those that wait and those that run. So their
-counts stay right.
+lane, and moves back when it stops computing. Its waiting tasks move with it. Its running tasks finish where they
+are, but count in the new lane.
 
 A task that was in a shared process when that crashed or hung may be the cause, so it runs alone in a process from
 then on. Such tasks have the lane APART, because there are few such processes. Otherwise they would take the slots
@@ -200,7 +200,8 @@ class Lanes:
         )
 
     def wait_only_below(self, run_us: int) -> bool:
-        """Whether tasks wait here, and all their handlers were measured to run for less than ``run_us``."""
+        """Whether tasks wait here, and all their handlers were measured to run for less than ``run_us``.
+        ``name[1]`` is the handler of a group in ``counts``."""
         each_stats = (
             self.of_handler(name[1]).handler(name[1]) if name[1] in self._ever else None
             for name in self.counts
@@ -298,8 +299,7 @@ class Lanes:
         return self.learned.corrections(now_ms)
 
     def _move(self, handler: str, now_ms: int) -> None:
-        """Moves a handler to the lane COMPUTING, or back. Its tasks that run are counted in the new lane, too, but
-        finish in their present process."""
+        """Moves a handler to the lane COMPUTING, or back, with its waiting tasks and its counts of claimed ones."""
         lanes = self._lanes[IO], self._lanes[COMPUTING]
         old, new = reversed(lanes) if handler in self._computing else lanes
         waiting = old.waiting.take_out(lambda piece: piece.batch.handler == handler)

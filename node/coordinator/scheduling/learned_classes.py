@@ -5,8 +5,8 @@
 which pools keep none. A handler is long if its last tasks took more than LONG_US on average, and short if they took
 less than SHORT_US. A handler that was declared ``length="long"`` is long, whatever is measured. Any other is
 UNKNOWN until some node has measured SURE_TASKS of its tasks. An UNKNOWN handler counts as long. But it may be
-short, so there is one exception: while the pool has none of its tasks, one may take a last slot, if that leaves at
-least one slot without a long task.
+short, so there is one exception: while the pool has no task of that handler, one such task may take a last slot, if
+that leaves at least one slot without a long task.
 
 **I/O or CPU.** A handler on threads is a CPU handler if its tasks need more than CPU_US of processor time on
 average (unless it was declared ``kind="io"``). If the node has processes for such handlers, its tasks then run
@@ -14,7 +14,7 @@ there, because only one thread of a process at a time can run Python code. The s
 computes would be a bad measure: while many tasks compute in a process, each of them mostly waits for the others.
 
 Between the thresholds a handler stays what it was, so that it does not change back and forth (hysteresis). But an
-UNKNOWN one becomes short there.
+UNKNOWN one becomes short there. Names that end in ``_US`` or ``_us`` are microseconds.
 
 Every node measures the tasks on which its own or remote workers report to it. The classes that count are in the
 *ledger* (the cluster's replicated record of tasks). If a node's measurements give another class, it proposes that

@@ -5,9 +5,9 @@ wait there. Then its partition's *position*, the offset at which the next owner 
 *piece* is a ``TaskSlice``: some tasks in memory that are in the same state.
 
 A person may *reschedule* a task. That writes or changes its row, and not its message in the log. So a node that
-reads the message again must not trust the due time in it, even if that time has come. Therefore the message, and
-not the clock, decides whether a task spends its delay in the store (``always_goes_to_store``), and each node that
-reads such a message hands it on. If the store has a row for it already, that row keeps its time.
+reads the message again must not trust the due time in it, even if that time has come. Therefore the times in the
+message, and not the present time, decide whether a task spends its delay in the store (``always_goes_to_store``),
+and each node that reads such a message hands it on. If the store has a row for it already, that row keeps its time.
 
 A task that is due within HAND_ON_MS of its submit usually waits in memory. When its time has come, the node asks
 the store whether somebody has rescheduled it (node/coordinator/waiting/row_look_ups.py).

@@ -181,7 +181,7 @@ class Delays:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the caller may skip ``poll`` after frequent events, such as submits and workers' reports: no
+        """Whether this class needs no ``poll`` after frequent events, such as submits and workers' reports: no
         write or look-up is queued, no reload or scan is unfinished, and no row in memory is due, or waits for its
         time or for room."""
         if self._writer.to_defer or self._writer.to_move or self._look_ups.to_look:
@@ -259,8 +259,8 @@ class Delays:
         return (part for row in rows for part in self._due_queue.not_busy(row))
 
     def take_in_hand(self, row: WaitRow) -> list[WaitRow]:
-        """Takes a row in hand that was fetched without this class. Returns the parts of it that were not in hand
-        already."""
+        """Marks as in hand the tasks of a row that the caller has fetched itself. Returns the parts of the row that
+        were not in hand already."""
         parts = self._due_queue.not_busy(row)
         for part in parts:
             self._due_queue.take(part)
@@ -338,7 +338,8 @@ class Delays:
         return self._due_queue.in_hand_by_partition()
 
     def waiting_in_store(self) -> Counter[int]:
-        """Counts by partition the tasks in hand that wait to be fetched, or were left there for lack of room."""
+        """Counts by partition the tasks in hand that wait to be fetched, or were left in the store for lack of
+        room."""
         return self._due_queue.unfetched_by_partition() + Counter(self.left.tasks)
 
     def in_hand_untimed(self) -> dict[int, int]:

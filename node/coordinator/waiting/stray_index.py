@@ -6,9 +6,10 @@ waiting tasks in one partition are a *line*. A *dependent* waits for other tasks
 descendants, and a *walk* finds out whether it is over.
 
 An *order* is a rule under which a value's tasks start as they were submitted: ``ordered``, or ``debounce`` (a newer
-task replaces a waiting one). The index is needed while there are *strays*: tasks of an order whose submitter did
-not know the present rule, and so may have put them into any partition, also the right one. A task that waits for a
-time or for other tasks is listed apart from its line, and takes its place in the line when that wait is over.
+task replaces a waiting one). A submitter that knows the rule puts all tasks of a value into one partition. The
+index is needed while there are *strays*: tasks of an order whose submitter did not know the present rule. They may
+be in any partition, also the right one. A task that waits for a time or for other tasks is listed apart from its
+line, and takes its place in the line when that wait is over.
 
 A *search* reads the waiting tasks, and adds them here. They may have *rows* in the *store*, a table beside the log.
 A person may *reschedule* a delayed task, which *moves* its due time. Its row then has the new time, but its message
@@ -158,10 +159,10 @@ class StrayIndex:
         TIDY_KEPT_MAX, so that it keeps up with the searches."""
         self.reschedules = 0
         """How often the node has heard, since this index was begun, that any tasks may have been rescheduled. The
-        caller counts them. A due time that was read before the last of them is *unsure*."""
+        caller counts them. A due time that was read before this count last grew is *unsure*."""
         self._values: OrderedDict[bytes, _Value] = OrderedDict()
         """The tasks of each value, by its key. ``tidy`` moves each value that it has looked at from the front to
-        the end, so that it reaches all of them in time."""
+        the end, so that it eventually reaches all of them."""
         self._strayed: OrderedDict[bytes, None] = OrderedDict()
         """The keys of those values that have had a stray. ``tidy`` looks at them first, because the index
         is needed until all strays are forgotten."""
