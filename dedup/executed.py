@@ -6,8 +6,8 @@ includes a task that never ran because another was executed in its place, as aft
 A *range id* is a number, and a *keyed id* (here also: a *key*) is 16 bytes: the hash of an idempotency key, or
 random. A task's id is one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs
 next to no memory (dedup/ranges.py). Keyed ids stay for a set time, the *retention*, which begins anew if the key is
-*renewed*. After that the task looks new although it may have run. So if a node reads a task of that age from the
-task log, which stores the submits, it puts the task in doubt.
+*renewed*. After that the task looks new although it may have run. So if a node reads such a task from the task log,
+which stores the submits, and the task is older than the retention, the node puts it in doubt.
 
 Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as

@@ -112,7 +112,8 @@ class KeyGeneration:
         buckets = itemgetter(*numbers, 0)(self._buckets)
         offsets = list(map(bytes.find, buckets, looked_for, strict=False))
         # An offset that is a multiple of the key's size is a true match. Any other offset is -1 (not found), or a
-        # chance match across the border of two keys. Then the key may still stand later in the bucket.
+        # chance match across the border of two keys. After a chance match, the key may still stand later in the
+        # bucket.
         doubtful = [at for at, offset in enumerate(offsets) if offset & _KEY_MASK]
         for at in doubtful:
             if not _holds(buckets[at], looked_for[at], offsets[at]):

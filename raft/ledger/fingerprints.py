@@ -37,7 +37,7 @@ def bind(
 
     ``fingerprints`` has one for each id, or is one of two special values. ``()``: the node that sent the command
     has computed none, so only the unbound ids may go on; ``b""`` says the same of a single id. None: nothing is
-    compared, and all may go on."""
+    compared, and all may go on, as when the task log has only one submit of each id."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -73,8 +73,8 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
     """For a person's retry (``Revive``): returns, by task id, the fingerprint of the message that the retry has
     stored (*parked*), and the time before which the task must not start (wall clock; 0: at once). Empty if the
-    command has no fingerprints. A node sends them only if the task log stores every submit of an id, as Kafka
-    does."""
+    command has no fingerprints. A node sends them only if the task log does not drop repeated submits of an id, as
+    with Kafka."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)

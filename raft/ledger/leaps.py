@@ -3,14 +3,15 @@
 A schedule fires (submits its task) only for times after its *last time* (wall clock). That is the later of two: the
 last due time that has fired or was left out (``fired_ms``), and the time from which it was started, resumed or
 moved (``since_ms``). So no time fires twice. But if the clock was far ahead and is then corrected, the last time
-lies in the future, and nothing would fire until then. So the leader may *move* the last time
+lies in the future, and nothing would fire before that time. So the leader may *move* the last time
 (node/leader/schedule_clock.py decides where to). A move back to before a time that has fired begins a new *era* of
 the schedule, whose tasks have other ids: the times that have fired too early fire again when they come.
 
 The *ledger* (the cluster's replicated state) remembers each schedule's latest *leaps*: its moves, and its gaps of
 missed times. A ``Leap`` has the last time before it (``left_ms``), the end of a gap (``missed_until_ms``; 0 for a
-move), and the time of the ledger's own clock, which does not jump with the wall clock. From these the leader
-computes the earliest time that the former wall clock can show by now, and so recognises it if it comes back.
+move), and when it happened by the ledger's own clock, which does not jump with the wall clock. From these the
+leader computes the earliest time that the wall clock would show by now without the jump. So it notices if the wall
+clock returns to that former setting.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ledger: a pure, total, deterministic function of its commands.
+"""The ledger: a pure, deterministic function of its commands, defined for every input.
 
 The ledger records which tasks are *claimed* (a node may run them), and how tasks have ended. Each node has a
 *replica* of it. Commands come in *proposals*, each of which is one *entry* of the replicated log (not of the task
@@ -145,8 +145,8 @@ class Ledger(ScheduleReads):
     """One replica's ledger. Its base classes have the reads. Only one thread at a time may use it."""
 
     def __init__(self, bloom_seed: int, settings: LedgerSettings | None = None, speaks: int = NEWEST) -> None:
-        """``bloom_seed`` (the seed for hashing executed keys) and ``settings`` must be equal on all replicas of a
-        cluster.
+        """``bloom_seed`` (the seed for hashing the ids of executed tasks) and ``settings`` must be equal on all
+        replicas of a cluster.
 
         ``speaks`` below NEWEST makes the ledger behave like that of an older program (the setting
         ``ledger_version_max``)."""
@@ -285,7 +285,7 @@ class Ledger(ScheduleReads):
 
     def checksum(self) -> bytes:
         """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
-        If the checksums differ, each node stops unless a majority has the same one
+        If the checksums differ, a node stops unless a majority of the nodes has the same checksum as it has
         (node/session/ledger_comparison.py).
 
         For a small state it is ``digest``. For a large one (CHECKSUM_ITEMS_MAX) it covers only numbers, such as the

@@ -35,13 +35,14 @@ the doubt, and "never started" is refused, as after any earlier testimony.
 The usual report of an attempt's result is a *settlement*. A *late* one, which comes when the claim is a suspect
 already, counts as the testimony of the claim's incarnation. So does a doubt that the holder reports itself. In
 these ways, a remote worker's incarnation may count as having testified before the worker sends its own testimony.
-The node that passes on that testimony therefore names the next incarnation.
+The node that passes on that testimony therefore adds 1 to the worker's incarnation, so that it is not refused.
 
 A claim that is resolved as "not executed" is *overruled* if its holder had gone silent or registered anew. That
-holder may yet report that the attempt has finished, or ran on. If it has finished, and the task now waits or is in
-doubt again, the task counts as executed. After either report the ledger warns people of a possible second effect.
-It does not if the resolution said that a second run does no harm. Nor does it if the report is "finished" and the
-task now waits, even if a later attempt has failed meanwhile (raft/ledger/late_reports.py).
+holder may yet report that the attempt has finished, or *ran on* past its grace. If the attempt has finished, and
+the task now waits or is in doubt again, the task counts as executed. After either report the ledger warns people of
+a possible second effect. There is no warning if the resolution said that a second run does no harm. Nor is there
+one if the report is "finished" and the task now waits, even if a later attempt has failed meanwhile
+(raft/ledger/late_reports.py).
 
 The testimony "failed" makes a task waiting even after its last allowed failure. The ledger does not know how many
 retries a handler allows, and a task may be called dead only once a node has *parked* its message (stored it for a
@@ -51,9 +52,9 @@ task before.
 
 In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
 is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
-SETTLED means that the command was accepted, and FENCED that it was refused. That happens if it names another claim.
-A testimony is also refused if it comes from another holder, or from an incarnation before the claim's, or in the
-two cases that ``take_report`` names.
+SETTLED means that the command was accepted, and FENCED that it was refused. A command is refused if it names the
+fence of another claim. A testimony is also refused if it comes from another holder, or from an incarnation before
+the claim's, or in the two cases that ``take_report`` names.
 """
 
 from __future__ import annotations
@@ -178,12 +179,13 @@ def _testify_of(state: LedgerState, command: Testify, testimony: Testimony, span
 def take_report(
     state: LedgerState, ids: Ids, count: int, suspect: Suspect, incarnation: int, report: HolderReport
 ) -> bool:
-    """Records the testimony of this incarnation of the suspect's node, and ends the doubt unless the fact is in
+    """Records the testimony of ``incarnation`` of the suspect's holder, and ends the doubt unless the fact is in
     ``_OPEN``.
 
     Returns False if the testimony is refused, which happens in two cases. First, this incarnation has testified
-    before, and now reports a fact that would end the doubt. That is refused even if both reports agree, as
-    "started" and then "finished" do. Second, it says "never started" after an earlier testimony of any incarnation.
+    before, and now reports a fact that would end the doubt. That is refused even if the reports do not contradict
+    each other, as with "started" and then "finished". Second, it says "never started" after an earlier testimony of
+    any incarnation.
 
     So no incarnation can overturn its own word. A refused result is not recorded, and the task stays in doubt until
     a later incarnation reports the result, or a resolution decides."""

@@ -40,15 +40,16 @@ very many rows of other handlers."""
 class DeclaredOrder(NamedTuple):
     """The options of a handler whose tasks must run in order, because it has ``ordered`` or ``debounce``."""
 
-    name: str  # the order's name, which several handlers may share; with ``debounce``, the handler's name
+    name: str  # handlers with the same name share one order; with ``debounce``, the handler's own name
     rule: str  # the handler's rule, as text
     queue: str
-    """The handler's queue. If queues have partitions of their own, a search reads only the partitions of such
-    queues."""
+    """The handler's queue. If queues have partitions of their own, a search reads only those of the wanted
+    handlers' queues."""
 
     def rule_of(self, batch: TaskBatch) -> ValueRule:
         """Returns the rule that these tasks obey. That is the handler's rule, with one exception: if the handler
-        has only ``debounce``, and the message's rule has ``ordered``, the message's stricter rule counts."""
+        has ``debounce`` rather than ``ordered``, and the message's rule has ``ordered``, the message's stricter
+        rule counts."""
         rule = parse_rule(rule_in_force(self.rule, batch.per))
         assert rule is not None
         return rule

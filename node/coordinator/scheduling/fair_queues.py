@@ -17,9 +17,9 @@ is more urgent. It comes from the priority; at equal priority, delayed tasks tha
 (``_goes_ahead``).
 
 Celery's workers can take their tasks from Oncekeeper. If they are set up as for Redis, they expect what Redis does:
-priorities count between queues, and perhaps the queues have a fixed order, which then is a part of the level. In
-that *strict* mode the highest level of all queues is next, and only queues whose first tasks have the same level
-share the workers. Going ahead does not count between queues.
+priorities count between queues, and the queues may have a fixed order. A queue's place in that order is then a part
+of the level. In that *strict* mode the highest level of all queues is next, and only queues whose first tasks have
+the same level share the workers. Going ahead does not count between queues.
 
 A task counts as ready since it came here (``push``), with two exceptions. A *debounced* one, which has waited in
 case a newer task replaces it, counts from the end of that wait. Under a limit, a first attempt counts from when it
@@ -31,8 +31,8 @@ now, the others go on. A task that higher levels keep passing is *lifted* to the
 starve (``Stream.overtaking``).
 
 Despite its name, a ``StreamName`` groups tasks in another way than a ``Stream`` does. It names the tasks that share
-one bound on memory (node/coordinator/backlog.py): those with the same queue, handler and priority given at the
-submit, and either delayed or not.
+one bound on memory (node/coordinator/backlog.py): those that agree in their queue, their handler, the priority
+given at the submit, and whether they are delayed.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ class Stream(msgspec.Struct, eq=False):
     level: int  # the level that its tasks have, unless they are lifted
     pieces: deque[TaskSlice] = msgspec.field(default_factory=deque)
     overtaking: Overtaking | None = None
-    """The first task's progress towards a lift: its *credit*, in slot time. Lifts give tasks that are always passed
-    about a tenth of the slot time. None: no task of a higher level has passed the stream since it began, or since
-    one of its tasks was taken without needing a lift.
+    """The first task's progress towards a lift: its *credit*, in slot time. If tasks are passed all the time, lifts
+    give them about a tenth of the slot time. None: no task of a higher level has passed the stream since it began,
+    or since one of its tasks was taken without needing a lift.
 
     The slot time of a passing task is shared among the streams that it passes. The credit begins at -PASSES (-9)
     times the first such share. A short burst earns nothing: further shares are added only once the passing has gone

@@ -11,10 +11,10 @@ other how many slots they use, and for which queues they find no room: for those
 
 - A node takes any slot that it knows to be free. Two nodes may take the same one, because their news is a moment
   old. The worker queues the extra tasks, unless long ones fill all its slots. Then it returns them, and their node
-  gives it no more for REST_MS.
-- While another node is hungry for a worker, this one takes only its share of the slots. Otherwise the node whose
-  task has just ended would always be first, and the tasks of the other partitions would wait. The shares rotate
-  with the ledger's clock, so that a worker with one slot serves all nodes, too.
+  gives it no more for a moment (``rest``).
+- While another node is hungry for a queue that a worker serves, this node takes only its share of that worker's
+  slots in the lane. Otherwise the node whose task has just ended would always be first, and the other nodes' tasks
+  would wait. The shares rotate with the ledger's clock, so that a worker with one slot serves all nodes, too.
 - A node with room may *borrow* waiting tasks from another node. Its share may rotate away before they arrive. So
   these tasks, and no others, may take free slots beyond its share (``SlotFinder.seat_guest``).
 
@@ -49,7 +49,7 @@ SHORT_PARTS_MAX: Final = 32
 AHEAD_US: Final = 20_000
 """A slot gets as many short tasks as run for about this long one after the other: four tasks of 5 ms, for example.
 But it gets at least one, and at most SLOT."""
-REST_MS: Final = 200  # how long a worker that has refused tasks gets no more
+REST_MS: Final = 200  # how long a worker that has returned tasks unstarted gets no more (see ``rest``)
 ROTATE_MS: Final = 1_000
 """If a worker's slots do not divide evenly among the hungry nodes, some nodes get one more. After this time, the
 extra slots move on to other nodes."""
@@ -185,7 +185,7 @@ class Fleet:
         return NodeLoad({key: SLOT * count for key, count in slots if count}, frozenset(self._hungry))
 
     def count(self, seat: Seat, queue: str, count: int) -> None:
-        """Notes that this node has claimed ``count`` tasks for the seat's worker. ``count`` is negative if they
+        """Notes that this node is claiming ``count`` tasks for the seat's worker. ``count`` is negative if they
         have left that worker, or will not reach it."""
         key = seat.lease, seat.lane, seat.parts == SLOT
         if total := self._own.get(key, 0) + count * seat.parts:
@@ -281,8 +281,9 @@ class Fleet:
         return None
 
     def _prefer_near(self, group: _Group, lane: str) -> None:
-        """Tests one of the workers that are connected to this node, each in turn, and lets it be next if it has no
-        task in this lane. For a short task, the way through another node would take longer than the task."""
+        """Each call tests another of the workers that are connected to this node. If that worker has no task in
+        this lane, it is tried first. For a short task, the way through another node would take longer than the
+        task."""
         if group.near:
             lease = next(iter(group.near))
             group.near.move_to_end(lease)

@@ -2,10 +2,10 @@
 
 A queue or handler may have a *limit* of rate or concurrency. To *claim* a task is to ask the *ledger* (the
 cluster's replicated record of tasks) for the right to run it, and the ledger enforces the limits then
-(raft/ledger/limits.py). This node reads its own replica first, so that it rarely asks in vain. If nothing is free,
-it asks for one task, in order to be refused: that gives it a *ticket*, a place in the ledger's *limit queue* of
-those who wait for the limit. Then it waits for its turn. A ticket expires, so the node renews it in time by another
-such claim.
+(raft/ledger/limits.py). This node reads its own replica first, so that it rarely asks in vain. If the limit allows
+no more, it claims one task anyway, in order to be refused: that gives it a *ticket*, a place in the ledger's *limit
+queue* of those who wait for the limit. Then it waits for its turn. A ticket expires, so the node renews it in time
+by another such claim.
 
 A *lane* is one of the node's pools of workers, and has a *slot* for each task that it can hold. Each lane asks for
 itself, so that none of them can starve another. A *look* is one round in which the node decides what to claim.
@@ -42,9 +42,9 @@ LOOK_MS_MAX = 500
 LOOK_MS_MIN and at most LOOK_MS_MAX. If no rate is used up, it waits LOOK_MS_MIN."""
 ANSWER_TIME_FACTOR = 4
 """Two deadlines allow for this multiple of the ledger's answer time (``answer_ms``), because a machine that is slow
-to answer is slow at other things, too. First: under a rate, a claimed task must start soon or be given back. It
-gets at least this multiple for that, up to START_WITHIN_MS_MAX (``start_within_ms``). Second: when a node lends
-ready tasks to another, both nodes add this multiple to their timeout for the loan."""
+to answer is slow at other things, too. First: under a rate, a claimed task must start soon or be given back. Its
+deadline for that is at least this multiple, but at most START_WITHIN_MS_MAX (``start_within_ms``). Second: when a
+node lends ready tasks to another, both nodes add this multiple to their timeout for the loan."""
 FADING = 0.9
 """With each new answer, ``answer_ms`` shrinks by this factor, but not below the time of that answer. So one slow
 answer is forgotten gradually."""
@@ -102,9 +102,9 @@ class LimitGate:
         no longer declare; else None. ``declarations`` does that, and proposes to remove those limits. ``declare``
         cannot do it, because the replica may still be catching up when a node loads its code."""
         self._declaring: dict[str, PutLimit] = {}
-        """The commands that were proposed and are not answered yet, by scope. It is the same object as
-        ``_unconfirmed``, unless ``declare`` has replaced that since. Then the new commands are proposed after the
-        answer."""
+        """The commands that were proposed and are not answered yet, by scope. If there are any, this is the same
+        object as ``_unconfirmed``, unless ``declare`` has replaced that since. Then the new commands are proposed
+        after the answer."""
         self._session = 0
         """This node's session at the last ``begin``; 0: none yet."""
         self._now_ms = 0
@@ -280,9 +280,10 @@ class LimitGate:
     def rival(self, queue: str, handler: str, lane: int) -> SortKey | None:
         """Returns the sort key, by this node's clock, of the most urgent ticket that competes with these tasks for
         one of their limits; None if there is none. Their own ticket does not count. So the ticket that is found
-        belongs to another node or lane, or to this lane's tasks with another set of scopes. If it is more urgent
-        than the caller's tasks, the caller counts its tasks as overtaken. Tasks that are overtaken for long are
-        made more urgent, so that they do not starve."""
+        belongs to another node or lane, or to this lane's tasks with another set of scopes. If it has a higher
+        level of urgency than the caller's tasks, as by its priority, the caller counts its tasks as overtaken.
+        Being older is not enough. Tasks that are overtaken for long are made more urgent, so that they do not
+        starve."""
         limits = self._ledger.limits
         if not limits.queue.tickets or not (scopes := limits.of(queue, handler)):
             return None

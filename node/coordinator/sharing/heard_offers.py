@@ -1,9 +1,10 @@
 """What the other nodes offer, and which of them this node may ask now (no I/O).
 
 A node *offers* the ready tasks of a *kind* (a queue and a handler) for which its workers have no room. To ask for
-some is to send a *wish*. Nodes are named by the number of their *session* in the *ledger* (the cluster's replicated
-record of tasks). An offer's ``waited_ms`` is how long its most urgent task has waited, plus a very large amount for
-each level of priority. So the higher it is, the more urgent is the offer. Times are by the monotonic clock."""
+some is to send a *wish*. Nodes are named by the number of their *session*, their registration in the *ledger* (the
+cluster's replicated record of tasks). An offer's ``waited_ms`` is how long its most urgent task has waited, plus a
+very large amount for each level of priority. So the higher it is, the more urgent is the offer. Times are by the
+monotonic clock."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ WAVE_MS: Final = 20
 """All idle nodes hear of a new offer at the same moment, and must not all ask for it. So all nodes but the offering
 one are sorted by their sessions, and that order rotates with each message of offers. If the offer has n tasks, the
 first n nodes may ask at once, the first 2n after WAVE_MS, the first 4n after twice that, the first 8n after three
-times that, and so on. If an offer is repeated, a node keeps the earlier of its two times."""
+times that, and so on. If an offer is repeated, a node may ask at the earlier of its old and its new time."""
 REST_MS: Final = 250
 """How long a node is not asked after an unanswered wish. Each further one in a row doubles it, up to
 REST_MS_MAX."""
@@ -91,7 +92,7 @@ class HeardOffers:
             owner.failures += 1
 
     def forget(self, session: int, kind: Kind) -> None:
-        """Does not ask for this offer again until the node repeats it."""
+        """Does not ask for this offer again until the offering node repeats it."""
         if (owner := self._owners.get(session)) is not None:
             owner.offers.pop(kind, None)
             self._tidy()

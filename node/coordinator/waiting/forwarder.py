@@ -30,11 +30,11 @@ class Forwarder:
     def __init__(
         self, served: frozenset[str], numbers: Iterator[int], has_remote: Callable[[str], bool]
     ) -> None:
-        """``served``: the queues that this node serves; empty: all. It also serves those for which it
-        ``has_remote`` workers."""
+        """``served``: the queues that this node serves; empty: all. It also serves the queues for which
+        ``has_remote`` returns True."""
         self._has_remote = has_remote  # whether a remote worker that this node reaches serves a queue
         self._served = served  # the queues that this node's own workers serve; empty: all
-        self._numbers = numbers  # gives out the tickets, by which answers name their writes
+        self._numbers = numbers  # gives each write a ticket, a number that its answer repeats
         self._rotation = itertools.count()
         """Counts the forwarded pieces, so that they go in turn to the partitions whose owners serve their queue."""
         self._owners: Mapping[int, frozenset[str]] = {}
@@ -96,8 +96,8 @@ class Forwarder:
         return [number for number, served in self._owners.items() if not served or queue in served]
 
     def moves(self) -> Iterator[m.Forward]:
-        """Yields one write for all pieces in ``_waiting``. Only one write runs at a time, because few large writes
-        are fast."""
+        """Yields one write for all pieces in ``_waiting``. Yields nothing while a write is under way. So pieces
+        gather, and a few large writes are faster than many small ones."""
         if self._waiting and not self._moving:
             ticket = next(self._numbers)
             self._moving[ticket] = [piece for _, piece in self._waiting]

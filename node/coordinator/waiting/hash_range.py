@@ -1,14 +1,15 @@
 """Decides when a node looks for the lines of a partition that are only in the store (no I/O).
 
 A *line* has the waiting tasks of one value of ``per``, such as one customer. The *store*, a table of waiting tasks
-beside the log, finds its rows by a short hash of the value. The hashes of one handler, or of handlers whose tasks
-must run in one common order, lie in one range. There are only 32 ranges, so other handlers may share it. A *sweep*
-goes through that range, and loads the first tasks of each hash. That finds the lines that the partition's former
-owner has stored, and those for which there was no room in memory.
+beside the log, finds a line's rows by a short hash of the value. The hashes of one handler, or of handlers whose
+tasks must run in one common order, lie in one range. There are only 32 ranges, so other handlers may share it. A
+*sweep* goes through that range, and loads the first tasks of each hash. That finds the lines that the partition's
+former owner has stored, and those for which there was no room in memory.
 
-Two values can have the same hash, because they collide or the handler's ``per`` has changed. If the value whose
-tasks come first cannot go on, a sweep would never find the other one. So if a hash has more rows than a sweep
-reads, each owner of the partition reads them all once. From then on it remembers the values of that hash.
+Tasks of two values can be stored under one hash, by a collision or because the handler's ``per`` has changed since.
+If the value whose tasks come first cannot go on, a sweep would never find the other one. So if a hash has more rows
+than a sweep reads, each owner of the partition reads them all once. From then on it remembers the values of that
+hash.
 """
 
 from __future__ import annotations
@@ -46,12 +47,13 @@ class HashRange(msgspec.Struct):
     """How many hashes, so about how many lines, the running or last sweep has found. The pause before the next
     periodic sweep grows with it."""
     crowded: dict[tuple[str, str], bool] = {}
-    """Each (handler, queue) whose lines have ever found no room in memory. The sweep slows down while one of these
-    pairs has no room, because it would only load more such lines. A pair's flag says what "no room" means for it.
+    """Each (handler, queue) whose lines have ever found no room in memory. The sweep makes only rare steps while
+    one of these pairs has no room, because it would only load more such lines. A pair's flag says what "no room"
+    means for it.
 
     False: the pair has no room while too many of its lines are queued in memory to ask for a *permit* (the right to
-    run a task of their value). The bound is a setting, but it drops to one line while all the node's lines together
-    have very many tasks.
+    run a task of their value). A setting says how many that is. But one line is enough to leave no room while all
+    the node's lines together have very many tasks.
 
     True: the pair's last line without room had large arguments, and memory for those was short. Then the test is
     stricter: the pair has no room while even one of its lines is queued to ask, or one of its tasks has an unused

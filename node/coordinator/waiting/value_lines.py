@@ -95,8 +95,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     """The ranges in which the store may have lines that are not in memory, by their first hash. Sweeps go through
     these."""
     is_bare: bool = False
-    """A new line must first ask the store for earlier tasks of its value. That is not needed while this is True:
-    the last load has found nothing stored for any line, and nothing was written since."""
+    """True if the last load has shown that the store has nothing for any line of this partition, and nothing was
+    written since. Otherwise a new line must first ask the store for earlier tasks of its value."""
     wanted: dict[bytes, ValueLine] = {}
     """The lines that must ask the store before they know their next task, by key. They go into the next loads."""
     loading: dict[int, ValueLine] | None = None
@@ -124,7 +124,7 @@ class OwnedLines(msgspec.Struct, eq=False):
     """A task may hold its value's permit while this node does not have it in memory, for example because a former
     owner asked for that permit. The whole value might then wait for ever. So the next loads look for these tasks in
     the store, by id. If a task's row waits for a time, it is fetched and made due only if that time (wall clock) is
-    at most the task's value in this dict, which node/coordinator/waiting/value_holders.py sets:
+    at most the number that this dict has for the task, which node/coordinator/waiting/value_holders.py sets:
 
     - ALL (no limit) with ``unique`` or ``debounce``, unless the task waits for a retry. A node has then computed
       the row's time from the rule, perhaps from an older rule or with a wrong clock.
@@ -132,9 +132,9 @@ class OwnedLines(msgspec.Struct, eq=False):
       of the permit's debounce, plus 100 ms because rows' times are rounded up. Without a debounce that end is 0,
       so the number is 100, and every real time is above it."""
     to_read_whole: deque[int] = msgspec.field(default_factory=deque)
-    """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If the value of
-    those tasks is stuck, the other value would never be found. So these hashes, which have more rows than a sweep
-    reads, are each read whole once, one at a time. The first is being read now."""
+    """Two values can have the same short hash, and a sweep reads only the first tasks of each hash. If those tasks
+    cannot start, the other value would never be found. So this lists the hashes that have more rows than a sweep
+    reads. All rows of each are read once, one hash at a time. The first is being read now."""
     overflow_tasks: int = 0
     """How many tasks the overflows of all lines have."""
     overflow_bytes: int = 0
@@ -365,8 +365,8 @@ class ValueLines:
         self.release(owned.lines.get(key) or self.open(owned, key), piece.offsets)
 
     def release(self, line: ValueLine, offsets: Iterable[int]) -> None:
-        """These absent tasks are in the store now, or have ended. The line forgets them, and needs a load before it
-        passes their offsets."""
+        """These absent tasks are in the store now, or have ended. The line forgets them, and needs a load before a
+        later task may ask for a permit."""
         owned = self.owned[line.partition]
         first = line.release(offsets)
         if owned.loading is not None:
@@ -464,8 +464,8 @@ class ValueLines:
 
     def free(self, line: ValueLine, head: InLine) -> int:
         """Returns how many permits are free for the line, whose first task is ``head``. With ``unique`` or
-        ``debounce`` the result is at most 1, and 1 lets any number of tasks ask, because they are merged. The
-        result is 0 while ``former`` or ``strays`` holds the line back."""
+        ``debounce`` the result is at most 1, and 1 lets any number of tasks ask, because they are merged. Even with
+        a free permit, the result is 0 while ``former`` or ``strays`` holds the line back."""
         values = self._ledger.values
         # Usually the line may count on the permits that the same proposal frees (``ending``). Not if it is
         # overtaking an earlier task that waits for a time or for other tasks (``line.passed``). That earlier task
@@ -476,15 +476,15 @@ class ValueLines:
             return 0
         if free and self.strays.hold_back(line.key, head.piece, offset, self.wall_ms):
             return 0
-        # Even if no permit is free, the head may have one already, which counts as 1 here. A former owner of the
+        # Even if no permit is free, the head may have one already, and then the result is 1. A former owner of the
         # partition may have asked for it since this node put the head into the line.
         return free or head.piece.id_at(offset) in values.permits
 
     def may_replace(self, permit: Permit) -> bool:
         """With ``debounce``, a newer task replaces the one that has the permit. Returns whether that may happen
         soon: the permit's task can still be replaced (``is_open``), the longest wait (``debounce_max_ms``) is not
-        over, and the value's line is in memory, and has further tasks, is asking for a permit, or knows that the
-        store may have some."""
+        over, and a newer task is likely. For that, the value's line must be in memory. It must also have further
+        tasks, or be asking for a permit, or know that the store may have further tasks."""
         left_ms = permit.first_ms + permit.rule.debounce_max_ms - self.wall_ms
         if not (permit.is_open and 0 < left_ms <= permit.rule.debounce_max_ms):
             return False

@@ -10,7 +10,7 @@ That hash is even. Very old tasks are stored under the hash plus 1. They may hav
 has forgotten it, so the node must not treat them as new.
 
 A *sweep* goes through a range of hashes, and reads the first tasks of each, to find lines that are not in memory.
-A *reservation* keeps the place of an ordered task in its line, while it waits for a time or for other tasks.
+A *reservation* keeps the place of an ordered task in its line, while the task waits for a time or for other tasks.
 """
 
 from __future__ import annotations
@@ -32,10 +32,12 @@ _offset_of = attrgetter("offset")
 def load_lines(store: WaitReads, load: LoadLines) -> LinesLoaded:
     """Answers a LoadLines: reads the next tasks of its lines, their reservations, and one step of its sweep. It
     also looks by id for ``load.holders``: tasks that have a permit to run, but are not in memory. Each is a pair
-    (id, ``until_ms``). If the task's row waits for a time, it is fetched only if it is due by ``until_ms`` (wall
-    clock). A row that waits for a paused queue or for room in memory is never fetched. All other rows are.
+    (id, time limit by the wall clock). If the task's row waits for a time, it is fetched only if it is due by that
+    limit. A row that waits for a paused queue or for room in memory is never fetched. The task's other rows in this
+    partition always are.
 
-    An offset that says how far a line was read is exclusive. ALL means that the line has no further row."""
+    For each hash, the answer has the offset below which its rows were read. The offset ALL means that the hash has
+    no further row."""
     firsts, swept, sweep_from = _sweep(store, load, *load.sweep) if load.sweep else ([], {}, None)
     ends = {each.short_hash: ALL for each in load.lines}  # for each hash: how far its rows are read
     stored = store.lines(load.partition, [*(ends | swept)])
