@@ -91,7 +91,7 @@ class FailedMap:
         return spans
 
     def add(self, ids: Ids, state: Failure) -> None:
-        """Adds ids. None of them may be here already, and none may be in the batch twice."""
+        """Adds ids. None of them may be in the map already, and none may be in ``ids`` twice."""
         encoded = state.at_ms.to_bytes(TIME_BYTES) + _encode(replace(state, at_ms=0))
         if ids.keys:
             self._keys.add([key + encoded for key in ids.keys])

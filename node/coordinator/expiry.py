@@ -2,7 +2,7 @@
 
 node/coordinator/claimer.py asks this just before it would claim a *piece*: a part of one batch of tasks, or single
 tasks that the node has joined. With ``unique`` or ``debounce``, a newer task may have been *merged* into a waiting
-one, which then runs for both. The *ledger*, the cluster's replicated record of tasks, knows of that.
+one, which then runs for both. The *ledger*, the cluster's replicated record of tasks, knows of such merges.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def has_expired(state: CoordinatorState, piece: TaskSlice) -> bool:
     if not (overdue := _overdue(state, piece, before_ms)):
         return False
     # The piece may be a notice: a task that tells the application that another task has become a dead letter. A
-    # notice may be much older than that failure, so its wait counts from the failure.
+    # notice is stored before the ledger records that end, perhaps long before, so its wait counts from that record.
     if tells_of_recent_death(piece.batch, state.ledger, expires_ms):
         return False
     # A task into which a newer one was merged must still run, unless the newer one has expired, too. The piece may
@@ -63,7 +63,8 @@ def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire |
 
     Unlike ``Cancel``, ``Expire`` lets the ledger spare a task into which a newer one was merged. The node uses it
     for all tasks, if the ledger's version has it, because this node cannot rule out a merge: its replica of the
-    ledger may lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge."""
+    ledger may lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge. An older ledger gets a
+    ``Cancel`` for all tasks of the pieces."""
     if state.ledger.version < SUBMITS_SINCE:
         return Cancel(gather_ids(pieces), EXPIRED)
     before_ms = state.wall_ms - expires_ms_of(state, pieces[0])

@@ -5,7 +5,7 @@ I/O).
 it: it has ended, it is in doubt, it waits for a time, or it is due. node/coordinator/line_up.py queues those that
 are due for a *claim*, the ledger's grant to run them. A piece that has waited, or that the ledger has refused,
 comes ``back`` and is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task
-that another node has lent) is forgotten instead, because its owner has it, too.
+that another node has lent) is forgotten instead, because the lending node still has it.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. The *store* is a table beside
 the log, in which waiting tasks have *rows*; ``piece.row`` is set for tasks that came from there. A partition's
@@ -101,7 +101,7 @@ class Intake:
         for piece in (*self._partitions.due(now_ms), *self._lanes.cancelled.take_due(now_ms)):
             self.back(piece)
         for piece in self._backlog.take_old(now_ms, self._state.wall_ms):
-            self.line_up.add(piece)
+            self.line_up.add(piece)  # which sees its age, and sends it to the store
         self._look_at_dependents()
         # A submitter that did not know the rule may have put a value's tasks into several partitions. ``strays``
         # searches the log for those, to keep their order. But the node skips most work for ``per``, including these
@@ -315,7 +315,7 @@ class Intake:
 
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
         """Returns after how many milliseconds to look again at tasks that the ledger grants only after
-        ``early_ms``, as for a retry. The look comes sooner if that wait is over a minute, or the tasks were
+        ``early_ms``, as for a retry. The look comes sooner if that wait is longer than a minute, or the tasks were
         rescheduled, because a reschedule may end the wait early. Also, the wait may only be a *hold*: while a
         reschedule is under way, the ledger refuses its tasks as EARLY. That usually takes only milliseconds, and is
         unrelated to the outcome HELD."""
@@ -365,8 +365,8 @@ class Intake:
     def _is_held(self, piece: TaskSlice) -> bool:
         """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
         Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
-        row as proof that a task is still delayed. So if a task whose delay is over got a row, the reschedule would
-        wrongly delay it again."""
+        row as proof that a task is still delayed. So if a task that already waits in its queue for a worker got a
+        row, the reschedule would wrongly delay it."""
         if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
             # Neither a row nor its message delays the task (``is_delayed``). But the ledger has a due time for it
             # that is over a minute away, as after two reschedules that overlapped. So it is delayed again, and

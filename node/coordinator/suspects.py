@@ -1,20 +1,21 @@
 """Decides what becomes of the tasks in doubt (``Suspect``) in this node's partitions (pure: no I/O, no clock).
 
 A node or worker runs a task under a *claim*, a grant of the *ledger* (the cluster's replicated record of tasks). If
-it is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run. So is a task
-whose worker process died, whose run the ledger may have forgotten, or that a restore from a backup has brought
-back. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim. A *piece* is a
-part of one batch of tasks, or single tasks that the node has joined. A partition's *position* is the offset at
-which its next owner would begin to read. Evidence is gathered in this order:
+that node or worker is lost before it has reported the result, the task is in doubt (a *suspect*): it may have run.
+So is a task whose worker process died, whose run the ledger may have forgotten, or that a restore from a backup has
+brought back. A *ruling* tells the ledger whether it counts as executed. A *fence* is the number of a claim. A
+*piece* is a part of one batch of tasks, or single tasks that the node has joined. A partition's *position* is the
+offset at which its next owner would begin to read. Evidence is gathered in this order:
 
 1. *The crash report* (*testimony*): workers note the start and end of each task in a file, their *journal*. The
-   lost node starts again, reads these, and tells the ledger "never started", "finished" or "failed", which closes
-   the suspect. A report such as "started" or "unknown" leaves it open. This node waits for a report for at most
-   ``testimony_wait_ms``. It then assumes that the task is not running any more: a node that is cut off kills its
-   tasks before they are put in doubt, and workers die with their node. (A frozen machine is an exception:
+   lost node starts again, reads the journals, and tells the ledger "never started", "finished" or "failed", which
+   closes the suspect. A report such as "started" or "unknown" leaves it open. This node waits for a report for at
+   most ``testimony_wait_ms``. It then assumes that the task is not running any more: a node that is cut off kills
+   its tasks before they are put in doubt, and workers die with their node. (A frozen machine is an exception:
    raft/ledger/late_reports.py.) But an outside program that has *pulled* the task runs on without its node. So such
    a task waits until the program's time to run it is over.
-2. *The handler's policy*: ``rerun`` and ``skip`` rule at once; ``check`` runs the user's check in a worker.
+2. *The handler's policy*: ``rerun`` rules "not executed" at once, and ``skip`` "executed". ``check`` runs the
+   user's *check*, a function that looks for the task's effect, in a worker.
    - A task that somebody cancelled while it ran does not count as executed by ``skip``: it is cancelled.
    - If a workflow began before a restore from a backup, its further tasks may be in doubt (``_has_restored_step``).
      ``skip`` would count all of them as executed, even those that never ran, so a person decides. A person also
@@ -385,7 +386,7 @@ class Suspects:
         effects.append(m.Dispatch(work))
 
     def _claimed_ms(self, doubt: _Doubt, info: HandlerInfo, covers_older: bool) -> int:
-        """Returns the earliest time at which the tasks can have taken effect (wall clock); 0: unknown. A check can
+        """Returns a time before which the tasks cannot have taken effect (wall clock); 0: unknown. A check can
         prove "no effect" only if the records that it searches reach back so far.
 
         If this is surely the first attempt since the submit or a person's retry, the result is a lower bound for

@@ -20,9 +20,9 @@ class ScheduleReads(LedgerReads):
     @property
     def node_codes(self) -> Mapping[bytes, NodeCode]:
         """By digest: the code that each node has declared last, and the newest code of each application, even if no
-        node runs it. The newest code's nodes may only be restarting. So if the leader deletes or changes a schedule
-        of that code meanwhile, the ledger keeps the former schedule for a day. If the code comes back, that
-        schedule goes on where it was."""
+        node runs it. That code may be missing only because its nodes are restarting. So if the leader deletes or
+        changes a schedule of that code meanwhile, the ledger keeps the former schedule for a day. If the code comes
+        back in that time, the schedule goes on where it was."""
         return MappingProxyType(self._state.node_codes)
 
     def code_of(self, node: str) -> bytes | None:

@@ -17,8 +17,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     raft/ledger/versions.py.
 
     When a limit is reached, commands that could add more are answered ``Rejected``. At ``entries_max``, that
-    includes a cancel, but not the report of an attempt's end. The limits on nodes, proposers and remembered answers
-    reject nothing: the ledger forgets the oldest instead.
+    includes a cancel, but not the report of an attempt's end. Beyond ``nodes_max``, and the limits on proposers and
+    remembered answers, the ledger forgets the oldest instead.
     """
 
     command_ids_max: int = 1_048_576
@@ -31,8 +31,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     count. From version 7 on, neither do cancelled ones and *dead* ones (that have failed for good).
 
     With a handler's option ``unique`` or ``debounce``, one task runs in place of others, and each replaced task
-    takes an entry. From half of this limit on, the ledger mostly stops replacing tasks, and lets each one run, so
-    that room is left for claims."""
+    takes an entry. From half of this limit on, the ledger stops replacing tasks, and lets each one run, so that
+    room is left for claims. Only a debounced task that comes after a newer one may still be replaced."""
     sessions_max: int = 1024
     """While so many sessions are live, no further node may join. Leases do not count, nor do the sessions of silent
     nodes that are only kept because their tasks may still run."""
@@ -49,10 +49,10 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     or long.
 
     The same number also bounds each of three other tables. The first has the limits (of rate or concurrency) of
-    queues and handlers. The other two serve the options ``ordered`` and ``debounce``. A submitter may put such a
-    task into a wrong partition of the task log, so nodes search for these tasks, and report each search. The second
-    table has the names that were searched for: that in ``ordered``, or else the handler's. The third has the
-    handlers that the reports name; when it is full, it forgets the oldest."""
+    queues and handlers. The other two serve the options ``ordered`` and ``debounce``. A submitter may put tasks
+    with these options into a wrong partition of the task log, so nodes search for these tasks, and report each
+    search. The second table has an entry for each searched order, under the name in ``ordered``, or else the
+    handler's name. The third has the handlers that the reports name; when it is full, it forgets the oldest."""
     schedules_max: int = 10_000  # how many schedules may exist at the same time
     schedule_bytes_max: int = 65_536
     """The largest size of the arguments of a schedule's task."""
@@ -89,7 +89,8 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     """For how many proposers these answers are remembered. Beyond this or ``token_spans_max``, the proposer that
     has been idle longest is forgotten."""
     proposer_idle_ms: int = 3_600_000
-    """A proposer is forgotten after so long without a new proposal. A repeated one is then applied again."""
+    """A proposer is forgotten after so long without a new proposal. If it repeats an old proposal after that, the
+    ledger applies it again."""
     firings_max: int = 4096
     """When a schedule is due, the ledger first stores its task (a *firing*), until the leader reports that the task
     log has it. This is how many may be stored, for all schedules together."""

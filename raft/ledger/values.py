@@ -14,8 +14,8 @@ submit of its id has asked first), or else the state that the task is in, such a
 debounced task (see below) also gets HELD if it must ask again, and EXECUTED if a newer one has run in its place.
 The other commands here keep the table up to date: ``ChangeRule``, ``Expire``, ``ForgetLeads``,
 ``NoteLostMerges`` and ``NoteStrays``. Old Raft entries must replay as they did, so a rule that was added later
-first tests the ledger's version. Version 7 (IN_TURNS_SINCE) brought ``Admit.queue`` and ``Admit.parents``, and
-version 8 (SUBMITS_SINCE) ``Admit.submits``.
+first tests the ledger's version. Version 7 (IN_TURNS_SINCE) brought ``Admit.queue`` and ``Admit.parents`` (which
+task has submitted each), and version 8 (SUBMITS_SINCE) ``Admit.submits`` (each task's submit times).
 
 **Exclusion and limits.** A task gets a permit only if its rule allows one more, with two exceptions. With a rule
 that merges, the limits are checked only at the claim. And if a *dead letter* (a task that has failed for good) or a
@@ -146,9 +146,9 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 def expire(state: LedgerState, command: Expire) -> Done:
     """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
     due before ``command.before_ms`` (wall clock). The ledger trusts that, except for two kinds of tasks of which it
-    may know more than the sender. It does not cancel a rescheduled task if the new due time, or the time of the
-    reschedule itself, is ``before_ms`` or later. Nor does it cancel a lead if the lead, or a task that it stands
-    for, has not expired."""
+    may know more than the sender. It does not cancel a task that was *rescheduled* (given a new due time) if that
+    time, or the time of the reschedule itself, is ``before_ms`` or later. Nor does it cancel a lead if the lead, or
+    a task that it stands for, has not expired."""
     state.check_ids("ids", command.ids)
     values = state.values
     fresh = {
@@ -435,8 +435,8 @@ def _must_run_itself(state: LedgerState, command: Admit, at: int, other: Permit)
         # The open task waits in a paused queue, and this one need not. This holds only with ``unique="waiting"``:
         # ``queues`` has no entry for other rules.
         return True
-    # With ``unique="unfinished"`` a running task is open. If its own handler has submitted the new task, its run is
-    # nearly over, and cannot do the new task's work.
+    # With ``unique="unfinished"`` a running task is open. If it has itself submitted the new task (is its
+    # *parent*), its run is nearly over, and cannot do the new task's work.
     return other.was_claimed and other.id in command.parents[at : at + 1]
 
 
@@ -446,7 +446,8 @@ def _is_paused(state: LedgerState, queue: str) -> bool:
 
 def _is_untouched(state: LedgerState, task_id: TaskId) -> bool:
     """Whether the task has neither been claimed, nor retried by a person. Such a task has no state in the ledger,
-    unless it got a new start time. Then it waits with ``how`` "held", which is not ``Outcome.HELD``."""
+    unless it was rescheduled. Then its state is ``Waiting`` with ``how="held"``, which is unrelated to
+    ``Outcome.HELD``."""
     task_state = state.states.get(task_id)
     return task_state is None or (isinstance(task_state, Waiting) and task_state.how == "held")
 

@@ -105,7 +105,7 @@ class Assigned(msgspec.Struct, frozen=True):
 class WorkersReady(msgspec.Struct, frozen=True):
     """How many tasks of each lane can run at once in the processes that have started. Only a node without a disk
     sends this event. A crash of such a node puts all its claimed tasks in doubt, even those that never started. So
-    it claims only as many tasks as these slots can start at once, and nothing for a lane with 0. That does not hold
+    it claims only as many tasks as it has idle slots among these, and nothing for a lane with 0. That does not hold
     for handlers with ``on_doubt="rerun"``, whose tasks in doubt simply run again."""
 
     slots: Mapping[str, int]
@@ -147,7 +147,8 @@ class OthersAsked(msgspec.Struct, frozen=True):
 
     - True: another node has the handler, or new code or a later remote worker or node may bring it. The tasks wait.
       If this node has the handler, too, only a node that has it with other parameters counts.
-    - False: nobody has the handler. The tasks become dead letters.
+    - False: there is no such node. The tasks become dead letters. If this node has the handler, but has refused
+      their arguments, it first tries them once more.
     - None: no node that answered has it, and some did not answer. The tasks wait for a limited time."""
 
     known: Mapping[str, bool | None]
@@ -205,9 +206,9 @@ class PermitsFreed(msgspec.Struct, frozen=True):
 LOG_UNCONFIRMED = Rejected("the task log has not confirmed that it belongs to this ledger")
 """A ledger that is an old copy, or that a recovery has replaced, would let tasks run again. So the node asks for
 claims and permits only once the log has confirmed that it belongs to this ledger. If that takes longer than
-CLAIM_WAIT_S (node/session/generation.py), the coordinator's caller gives it this answer in place of the ledger's.
-The caller also does so for granted claims that it has given back, because the log did not confirm in that time that
-their tasks may start."""
+CLAIM_WAIT_S (node/session/generation.py), the coordinator gets this answer from its caller, in place of the
+ledger's. It also gets it for granted claims that the caller has given back, because the log did not confirm in that
+time that their tasks may start."""
 
 
 class Answers(msgspec.Struct, frozen=True):

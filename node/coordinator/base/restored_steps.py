@@ -9,9 +9,10 @@ effect) instead of starting them, unless they are safe to repeat (``on_doubt="re
 *trusts* the runs (``oncekeeper workflow trust``).
 
 Such a step may get another id than before. Its id is the hash of its *key*, which has the step's number and the
-run's *birth*: the second of the run's submit, and a random part. A run that begins again has another birth, unless
-another run has started it: then its birth follows from its own key. Also, a restored run may take another branch of
-its code. Then the same number belongs to another step, which has the same id if it has the same handler.
+run's *birth*: the second of the run's submit, and a random part. A run that had not begun in the backup begins
+again, and gets another birth, unless another run has started it: then its birth follows from its own key. Also, a
+restored run may take another branch of its code. Then the same number belongs to another step, which has the same
+id if it has the same handler.
 
 A handler's *check* looks whether a task in doubt took effect. Some ready-made checks look by the task's id
 (``stops_repeats`` or ``checks_by_id`` in ``HandlerInfo``), so they may miss the step's effect, or find another
@@ -55,8 +56,8 @@ def may_have_other_id(
 ) -> bool:
     """Whether the handler's check may know one of these tasks by another id, or another task by this id.
 
-    Only a first attempt counts, but also that of a step that was in the backup. Such a step may have got another id
-    after an earlier restore, and the ledger cannot tell it from steps that have kept their ids."""
+    It can be True only for a first attempt. Steps that the backup has are not exempt: such a step may have got
+    another id after an earlier restore, and the ledger cannot tell it from steps that have kept their ids."""
     return (
         (info.stops_repeats or info.checks_by_id)
         and _is_doubted(ledger, fence, attempt, info)

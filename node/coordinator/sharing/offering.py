@@ -6,19 +6,20 @@ an outside program pulls, and those that must run alone in a process are never o
 node's workers, with the tasks that wait for it, and the cluster has one *session* for each live node.
 
 Offers travel in the node's heartbeats. An offer that is new, or has become more urgent by over OLDER_MS (1 s),
-causes a heartbeat at once. An offer that has ended waits for the next regular heartbeat, unless the node notices
-the end when it answers a request for a loan. So a cluster in which no task waits sends nothing more than its
-heartbeats, and neither does one in which all nodes have a steady backlog.
+causes a heartbeat at once. The others hear of an offer's end only with the next regular heartbeat, unless the node
+notices the end when it answers a request for a loan. So a cluster in which no task waits sends nothing more than
+its heartbeats, and neither does one in which all nodes have a steady backlog.
 
 A handler's tasks count as *short* if they run for less than 50 ms on average, and as *long* above 100 ms. In
 between they usually keep their class (node/coordinator/scheduling/learned_classes.py). They are also long if they
 are declared so, or while one of them is stuck at a worker.
 
 To *claim* a task is to ask the cluster for the right to run it. An offer's ``waited_ms`` is its urgency: how long
-its first task has waited. Each *level* adds far more than any real wait, and a negative one subtracts as much. The
-level comes from the task's priority, its queue's place in the order in which Celery's workers want to empty the
-queues, and whether it goes ahead of the others in its queue, as a delayed task does when it is due. The level may
-be raised, so that no task starves.
+its first task has waited, plus that task's *level* times a constant that is far above any real wait. The level is a
+number, perhaps negative, made of three things: the task's priority, its queue's place in a fixed order of queues
+(if Celery workers that take tasks from Oncekeeper ask for one), and whether it goes ahead of the others in its
+queue, as a delayed task does when it is due. A task that higher levels keep overtaking gets their level, so that it
+does not starve.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from oncekeeper.node.coordinator.scheduling.slot_finder import SlotFinder
 
 LOOK_MS: Final = 20
 """``has_news`` computes the offers no more often than this. Tasks that are not yet known to be short or long also
-wait so long before they are offered (``_patience_ms``)."""
+wait this long before they are offered (``_patience_ms``)."""
 SHORT_WAIT_MS: Final = 150
 """Short tasks are offered only if their backlog would take longer than this, or this node has claimed none of them
 for this long. Otherwise their own node runs them sooner than a loan could."""
@@ -77,7 +78,7 @@ class Offering:
 
     def has_news(self, paused: frozenset[str], now_ms: int) -> bool:
         """Whether the others must get a heartbeat now. Call it each time that the node has chosen which tasks to
-        claim, for any worker. ``paused``: the queues whose tasks are not offered."""
+        claim for its own and remote workers. ``paused``: the queues whose tasks are not offered."""
         self.look_ms = None
         if not self._lanes.counts:
             self._slot_finder.crowded.clear()
@@ -134,9 +135,9 @@ class Offering:
 
 
 def _patience_ms(lane: Lane, handler: str, count: int) -> int:
-    """Returns for how long the node must have taken none of these ``count`` waiting tasks for any worker
-    before it offers them. It is 0 for long tasks. It is also 0 for a backlog that takes more than SHORT_WAIT_MS, if
-    its tasks were measured to run for at least LENT_US_MIN each. Otherwise it is at least SHORT_WAIT_MS for short
+    """Returns how long a crowded kind, with ``count`` waiting tasks, must go without any claim by this node before
+    it is offered. It is 0 for long tasks. It is also 0 for a backlog that takes more than SHORT_WAIT_MS, if its
+    tasks were measured to run for at least LENT_US_MIN each. Otherwise it is at least SHORT_WAIT_MS for short
     tasks, and LOOK_MS for those that are not yet known to be short or long."""
     length = lane.length(handler)
     flow = lane.handler(handler)

@@ -41,8 +41,8 @@ A *flow* is a task with all that it submits, to any depth. A dependent of a whol
 unfinished task that a *walk* (a search through the flow) has found (node/coordinator/waiting/flows.py).
 
 The ledger does not store dependents, because a million of them would fill the memory and snapshots of all nodes,
-and each new rule about them would need a new ledger version. Nor is a dependent submitted only when the task before
-it has ended, because a crash between those two steps would lose the dependent.
+and each new rule about them would need a new ledger version. Another design would submit a dependent only after the
+task before it has ended, but a crash between that end and the submit would lose the dependent.
 """
 
 from __future__ import annotations
@@ -104,8 +104,8 @@ def look_before(ledger: LedgerReads, batch: TaskBatch) -> Before:
     # These leads are not awaited if each dependent of the batch has a ``fence``, a number that the ledger gives a
     # task in two cases. Either the dependent is claimed, which shows that its wait was over. Or a recovery puts it
     # in doubt. The recovery does so with an existing dependent if a possible lead has not ended, and a person then
-    # decides when the dependent may run. It must not wait for that lead: the lead may have this dependent in its
-    # own ``after``, and then both would wait for ever (node/recovery/lost_merges.py).
+    # decides when the dependent may run. The dependent must not also wait for that lead: the lead may have this
+    # dependent in its own ``after``, and then both would wait for ever (node/recovery/lost_merges.py).
     if ledger.values.lost_leads and not all(ledger.describe(each).fence for each in batch.ids):
         after = with_lost_leads(ledger, after)
     still = failed = -1
@@ -178,9 +178,9 @@ class _Awaited(NamedTuple):
     id: TaskId
     end: Outcome | None
     """How that task had ended when the row was indexed; None: it had not. A row may wait for a task that has ended:
-    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one whose children are
-    unknown, as when their list is missing or unreadable. If the ledger says something else by now, the wait may be
-    over."""
+    for a dead or cancelled one until a person retries it, or, in a flow, for an executed one if the list of the
+    tasks that it has submitted is unknown, as when it is missing or unreadable. If the ledger says something else
+    by now, the wait may be over."""
     is_only: bool
     """Whether only the end of this task lets the row's tasks go on. Otherwise the failure of another task or a
     change in their flow may do so, too, and the row is checked at intervals."""
@@ -379,8 +379,8 @@ class Dependents:
             self._free(key_of(task_id))
 
     def take_next(self, done: Iterable[Ids], may_go: Callable[[TaskSlice], bool]) -> Iterator[TaskSlice]:
-        """``done``: groups of tasks whose success is about to be reported. Takes out the pieces that wait for
-        exactly one such group, if ``may_go`` allows it."""
+        """``done``: groups of tasks whose success is about to be reported. Takes out the pieces whose ``after``
+        equals one of these groups, if ``may_go`` allows it."""
         for ids in done:
             last = ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1
             numbers = self._by_key.get(key_of(last), ())
@@ -405,8 +405,8 @@ class Dependents:
     def assign(self, epochs: Mapping[int, int]) -> None:
         """Forgets the waiting pieces, cancels and rows of partitions that are not ours any more, or that this node
         has got anew. ``freed`` is left as it is, and ``walked`` drops such pieces of ``flows`` later. If the log is
-        Kafka, a partition has only one queue, and ``epochs`` leaves it out while that queue is paused. So its rows
-        are forgotten, too, until a scan finds them after the pause. Its pieces in memory stay."""
+        Kafka, a partition has only one queue, and ``epochs`` leaves the partition out while that queue is paused.
+        So its rows are forgotten, too, until a scan finds them after the pause. Its pieces in memory stay."""
         pieces = self._here.items()
         for number in [number for number, (_, _, piece) in pieces if not self._partitions.is_ours(piece)]:
             self._take(number)

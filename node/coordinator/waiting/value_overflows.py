@@ -41,7 +41,8 @@ class ValueOverflows:
     _store: Delays  # says whether the writes to the store keep up
 
     _step_ms = 0
-    """When the next step of writes may begin (monotonic clock). Too much memory starts writes at once."""
+    """When the next step of writes may begin (monotonic clock). If the overflows take too much memory, writes do
+    not wait for it."""
     _writing: TaskSlice | None = None
     """The tasks that were sent to the store last; None before the first. While their write is unfinished, a step
     sends nothing, so that writes do not pile up, unless the overflows take too much memory."""
