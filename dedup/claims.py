@@ -54,8 +54,8 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     """No claim is granted before this time. A reschedule first moves it into the future, so that the task cannot
     start while its new start time is being stored. Then the reschedule moves it back to the present.
 
-    If the task still waits ``closed_retention_ms`` after this time, the ledger checks whether to keep the state. It
-    does so, and sets this field to the present, if the task was ever claimed or has a *permit* (its turn under the
+    If the task still waits ``closed_retention_ms`` after this time, the ledger looks at it again. It keeps the
+    state, and sets this field to the present, if the task was ever claimed or has a *permit* (its turn under the
     handler's option ``per``, such as a limit for each customer). Otherwise it forgets the state: the task counts as
     new, and still runs (raft/ledger/retention.py)."""
     how: str
@@ -68,10 +68,10 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
       the effect) or policy for doubts, by a person, or by the outside program that ran it.
     - "revived": it was dead or cancelled, and may run again after a person's retry (of the task or its workflow),
       or after a recovery from a backup.
-    - "held": it was new, and a reschedule has blocked its claims for a moment (see ``due_ms``). The word stays when
-      that block ends, and has nothing to do with a holder. Rescheduling a task that waits already keeps its word.
+    - "held": it was new, and a reschedule has blocked its claims for a moment (see ``due_ms``). ``how`` stays when
+      that block ends, and has nothing to do with a holder. Rescheduling a waiting task leaves ``how`` as it is.
 
-    Decisions depend on this word: for example whether a settlement is a repeat, and whether the task may still be
+    Decisions depend on this field: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""
     at_ms: int  # since when it waits
 

@@ -33,8 +33,8 @@ SERIAL_BYTES = 4
 of such an id are a counter, which keeps the order of the client's submits."""
 _SHOWN_CHARS = 80  # how much of a wrong id an error shows; a longer text is not read as a number
 ORDERED_PARTS_MAX = 1000
-"""Up to this many runs and keys, ``in_order`` keeps the order in which the user has listed them. The same limit
-holds for ``after``, a task's list of the tasks that it waits for (AFTER_MAX in oncekeeper/message/envelope.py)."""
+"""Up to this many runs and keys, ``in_order`` keeps the order in which the user has listed them. A task's list of
+the tasks that it waits for (``after``) may have at most as many (AFTER_MAX in oncekeeper/message/envelope.py)."""
 
 TaskId = int | bytes
 Part = tuple[int, int] | bytes
@@ -111,8 +111,8 @@ def _hasher_of(queue: str) -> hashlib.blake2b:
 
 
 def serial_of(task_id: TaskId) -> int:
-    """Returns a number that grows with a client's range ids, and with its random ids. It does not order one kind
-    against the other, and means nothing for an idempotency key."""
+    """Returns a number that sorts one client's submits: the range id itself, or the counter in a random id. It does
+    not order one kind against the other, and means nothing for an idempotency key."""
     return task_id if isinstance(task_id, int) else int.from_bytes(task_id[-SERIAL_BYTES:], "big")
 
 

@@ -3,9 +3,10 @@
 A *claim* is the right to run a task, and the *ledger* is the replicated record of claims. If a claim ends without a
 known result (is *lost*), its task is in doubt (a ``Suspect``). The handler's check (a function that looks for the
 effect), its policy for doubts or a person may then say "not executed". The claim is *overruled* if its *holder*,
-the node or remote worker that had it, was *silent*: the claim was lost without the holder signing off or reporting
-the doubt itself. Such a holder may only have been frozen, and may still report that the task has finished
-(raft/ledger/late_reports.py). Without this memory, that report would look like the repetition of an old result.
+the node or remote worker that had it, was *silent*: the claim was lost because the holder timed out or registered
+anew, not because it signed off or reported the doubt itself. Such a holder may only have been frozen, and may still
+report that the task has finished (raft/ledger/late_reports.py). Without this memory, that report would look like
+the repetition of an old result.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ class Overruled(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LateEffect(msgspec.Struct, frozen=True, array_like=True):
-    """An overruled attempt has gone on after all, so its task may have taken effect twice. There is one exception:
-    the attempt reports success while the task still waits for its next attempt. Then the task just counts as
-    executed, and the ledger makes no such note."""
+    """An overruled attempt has gone on after all, so its task may have taken effect twice. The ledger makes no such
+    note if ``may_repeat`` is set, or if the attempt reports success while the task still waits for its next one. In
+    the latter case the task just counts as executed."""
 
     fence: int
     """The number of the overruled claim. Later claims of the task have higher numbers."""

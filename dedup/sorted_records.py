@@ -10,9 +10,9 @@ for the records before a time. A page is a MessagePack array of some dozen recor
 - A *view*, from which a snapshot is written, shares all pages. So it is made quickly, and another thread may read
   it while the original changes.
 
-The *ledger*, the cluster's replicated state, keeps its failed tasks in such records. Where one page ends and the
-next begins may differ between the nodes' copies of the ledger. Only ``size`` depends on that. All copies must
-decide alike, so no rule of the ledger may use ``size``.
+The *ledger*, the cluster's replicated state, keeps its dead and cancelled tasks in such records. Where one page
+ends and the next begins may differ between the nodes' copies of the ledger. Only ``size`` depends on that. All
+copies must decide alike, so no rule of the ledger may use ``size``.
 """
 
 from __future__ import annotations

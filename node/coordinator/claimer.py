@@ -11,7 +11,7 @@ handler's *rule* sets. A task then needs a *permit* for its value before its cla
 *line*, and an *admit* asks for it. With ``unique`` or ``debounce``, an admit may instead *merge* the task into
 another, so that only one of them runs.
 
-A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *lane* has the pieces that
+A *piece* is a part of one batch of tasks, or single tasks that the node treats as one. A *lane* has the pieces that
 wait for one pool of workers. A *guest* is a task that this node has borrowed from another one. A *scope* is a queue
 or handler that has a limit of rate or concurrency.
 
@@ -94,9 +94,10 @@ class Claimer:
         processes."""
         self._stuck_look_ms = 0
         """When to look again for handlers with *stuck* tasks (monotonic clock). A task is stuck if it has been at a
-        worker for STUCK_MS, and either later tasks of its handler have come back, or none has in that time. Short
-        tasks are usually claimed in advance, and queue at the workers. But if a handler has stuck tasks, its tasks
-        are claimed only for free slots, like long tasks."""
+        worker for STUCK_MS, and either that worker has reported on a later task of the same handler, or no worker
+        has reported on that handler in that time. The node's own workers count as one. Short tasks are usually
+        claimed in advance, and queue at the workers. But if a handler has stuck tasks, its tasks are claimed only
+        for free slots, like long tasks."""
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
         next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
@@ -362,8 +363,8 @@ class Claimer:
         return list(claims.values())
 
     def _add_to(self, claims: _Claims, piece: TaskSlice) -> None:
-        """Adds the tasks to the fitting claim, and counts them against their workers and limits. Tasks whose ids
-        are in ``_claimed_ids`` already wait instead; HELD means "claimed"."""
+        """Adds the tasks to the fitting claim, and counts them against their workers and limits. If their ids are
+        in ``_claimed_ids`` already, the tasks wait instead; HELD means "claimed"."""
         scopes = self._gate.scopes(piece.batch.queue, piece.batch.handler)
         lane = self._lanes.of(piece).number if scopes else 0
         lease = piece.seat.lease if piece.seat is not None else 0
@@ -380,12 +381,13 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            # ``is_compared``: the log may have several submits of these ids. Any log may for range ids, and Kafka
-            # for all ids. Then the claim names a checksum (*fingerprint*) of each task. The ledger keeps the first
-            # one that it gets for an id, and refuses any other. Without ``is_compared`` the claim has None, and
-            # nothing is compared.  ``has_fingerprints`` is False for tasks that Oncekeeper has numbered itself,
-            # unless the ledger has ever had a fingerprint for their number, as when another producer has used it.
-            # Their claim has an empty tuple, so the ledger only checks that it knows no fingerprint for their ids.
+            # ``is_compared``: the log may have several submits of these ids. That holds for ids that are numbers,
+            # and on Kafka for all ids. Without it, the claim's fingerprints are None, and nothing is compared.
+            # ``has_fingerprints``: the claim names a checksum (*fingerprint*) of each task. The ledger keeps the
+            # first one that it gets for an id, and refuses any other. The flag is False for tasks that Oncekeeper
+            # has numbered itself, unless the ledger has ever had a fingerprint for their number, as when another
+            # producer has used it. Their claim has an empty tuple, so the ledger only checks that it knows no
+            # fingerprint for their ids.
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints

@@ -14,7 +14,7 @@ The *log* has the submitted tasks, and the *store* beside it those that wait on 
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
 ended. From that end until the ledger answers, the task is *closing*. A task is *deferred* while it is written to
-the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node has joined.
+the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node treats as one.
 
 A *session* is this node's registration in the ledger. A *ticket* is the number by which an answer names its
 request, such as a *proposal*: the commands that go to the ledger together.
@@ -168,9 +168,9 @@ class Coordinator:
             case m.SessionBegan(session):
                 state.session = session
                 state.leased_at = state.ledger.applied_index
-                # ``strays`` keeps ordered tasks in order when they stand in several partitions, also those of other
-                # nodes, and remembers their due times for that. Without a session, this node was not told if
-                # somebody changed these times, so they count as changed.
+                # Tasks that must run in order may stand in several partitions, also in those of other nodes.
+                # ``strays`` keeps their order, and remembers their due times for that. Without a session, this node
+                # was not told if somebody changed these times, so they count as changed.
                 state.strays.rescheduled()
                 intake.session_opened()
             case m.SessionLost():
@@ -276,8 +276,8 @@ class Coordinator:
             state.effects.append(m.TellLoad())
 
     def take_load(self) -> NodeLoad:
-        """Returns how many slots of the remote workers this node uses, and for which queues it finds no room there.
-        The next change causes another ``TellLoad``."""
+        """Returns how many slots of the remote workers this node uses, and for which pools and queues it finds no
+        room there. The next change causes another ``TellLoad``."""
         self._tells_load = self._state.fleet.has_news = False
         return self._state.fleet.load()
 

@@ -98,8 +98,9 @@ class Dispatcher:
         holder = session if piece.seat is None else piece.seat.lease
         closing = Closing(piece, span.fence, holder, span.detail, self._state.wall_ms)
         if not self._may_start(session, span.fence):
-            # The node is stopping, or has been unsure of its session since (see ``_may_start``). Tell the ledger
-            # that the tasks never started. Then the next node can claim them at once, and they are not in doubt.
+            # The node is stopping, or has lost or been unsure of its session since it asked (see ``_may_start``).
+            # Tell the ledger that the tasks never started. Then the next node can claim them at once, and they are
+            # not in doubt.
             self._closings.append(closing.ended(Result.RELEASED))
         elif (
             info is None
@@ -240,7 +241,8 @@ class Dispatcher:
                 if not (claim and worker and info and may_ask):
                     self._intake.wait(piece, self._settings.held_look_ms, Outcome.HELD)
                     continue
-                # ``followed``: the parts whose ids are in ``_claimed_ids`` already, so this node deals with them.
+                # ``followed``: the parts whose ids are in ``_claimed_ids`` already, because this node handles a
+                # claim for another copy of them.
                 free, followed = self._claimed_ids.take(piece)
                 for part in followed:
                     self._intake.wait(part, self._settings.held_look_ms, Outcome.HELD)
@@ -253,8 +255,8 @@ class Dispatcher:
                     )
 
     def unfollowed(self, event: m.Unfollowed) -> None:
-        """Stops waiting for (*following*) tasks whose remote worker will send this node no report, for example
-        because it reports to another node. This node looks them up in the ledger again later."""
+        """Stops waiting for tasks whose remote worker will send this node no report, for example because it reports
+        to another node. This node looks them up in the ledger again later."""
         for piece in self._working.unfollow(event):
             self._claimed_ids.leave(piece)
             self._lanes.left(piece)
@@ -307,12 +309,13 @@ class Dispatcher:
         return self._other_apps.leaves(piece.ids)
 
     def _fits_others(self, piece: TaskSlice) -> bool:
-        """Returns whether tasks whose arguments were refused may fit the code of another worker that this node
-        reaches. If so, it also records the refusal in ``fleet``, so that the tasks go only to workers with other
-        parameter types. If their remote worker is out of reach now, it returns True and records nothing."""
+        """Returns whether tasks whose arguments were refused may fit another worker that this node reaches, because
+        it has parameter types that were not tried yet. If so, it also records the refusal in ``fleet``, so that the
+        tasks go only to such workers. If the remote worker that has refused them is out of reach now, it returns
+        True and records nothing."""
         fleet = self._state.fleet
         # ``takes`` is a digest of a handler's parameter types. ``own`` is "" if this node's own workers cannot run
-        # the tasks. ``refused`` gets the types of the worker that has refused, and then ``own``.
+        # the tasks. The second argument of ``refused`` is the digest of the worker that has refused.
         own = self._state.slot_finder.own_takes(piece)
         if piece.seat is None:
             return fleet.refused(piece, own, own)
@@ -321,8 +324,9 @@ class Dispatcher:
 
     def _not_started(self, closing: Closing) -> None:
         info = self._lanes.info(closing.piece)
-        # *Held up*: the worker gave the tasks back because they were queued behind slow ones. Then its pool gets no
-        # further tasks for a while. A remote worker gets such a pause (``rest``) whatever the reason was.
+        # *Held up*: the worker gave the tasks back because they were queued behind slow ones. Then the node claims
+        # nothing more for that pool, for a short time or until a task ends there. A remote worker gets a pause
+        # (``rest``) whatever the reason was, but a longer one for this reason.
         is_held_up = closing.error == BEHIND_SLOW
         if closing.piece.seat is not None:
             self._state.fleet.rest(closing.piece.seat, self._state.now_ms, is_held_up)
@@ -351,7 +355,7 @@ class Dispatcher:
     def _dead(self, closing: Closing, reason: str) -> None:
         """Parks the tasks; they are settled as dead once they are stored.
 
-        The reverse order could leave a dead letter without its message in a crash.
+        If they were settled first, a crash could leave a dead letter without its message.
         """
         closing.error = closing.error or reason
         self.park("dead", closing.ended(Result.DEAD), reason)

@@ -2,7 +2,7 @@
 *sorts* them: it decides where each waits (no I/O).
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
-tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *second
+tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node treats as one. A *second
 read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack of room.
 
 A *line* has the tasks of one value of ``per``, such as one customer, that wait for a *permit* to run from the
@@ -103,7 +103,8 @@ class Reading:
             admitted = self._backlog.admit_again(stream, event.partition, pieces, event.next_offset)
         if self._partitions.costs.stores_every_submit:
             self._copies.note(event.partition, event.epoch, read)
-            # ``doubled``: tasks that may have been submitted twice. They go on when that is looked up (``stored``).
+            # ``doubled``: tasks that may have been submitted twice. They wait while the node searches for an
+            # earlier copy, and ``stored`` gets the answer.
             if doubled := [*filter(may_have_copies, admitted)]:
                 self._state.effects.append(self._copies.look_up(doubled))
                 admitted = [piece for piece in admitted if not may_have_copies(piece)]
@@ -180,10 +181,10 @@ class Reading:
                 piece = whole.part(part.offset - row.offset, part.count)
                 if row.reason is WaitsFor.TIME:
                     # A line waits for this task, which has a permit, but was in the store. So the load of the line
-                    # has fetched it by its id; ``holders`` are such tasks. Its *debounce* (a wait in which a newer
-                    # task may replace it), if any, is over. Yet its row may have a time in the future, computed
-                    # from an older ``per`` or a wrong clock. Make the row due now, or the line would wait until
-                    # then. This cuts no retry's delay short, because the load leaves out such rows.
+                    # has fetched it by its id (``holders`` in ``lines_loaded``). Its *debounce* (a wait in which a
+                    # newer task may replace it), if any, is over. Yet its row may have a time in the future,
+                    # computed from an older ``per`` or a wrong clock. Make the row due now, or the line would wait
+                    # until then. This cuts no retry's delay short, because the load leaves out such rows.
                     self._store_writer.hand_on(piece, min(row.due_ms, self._state.wall_ms))
                 else:
                     self._bodies.add(piece)
@@ -217,9 +218,9 @@ class Reading:
     def read_more(self, is_routine: bool) -> None:
         """Asks for the next reads of the log, and the next reads and writes of the store. ``is_routine``: only
         events of steady work have come (submits, reads, the ledger's answers, workers' reports). To keep such calls
-        cheap, they skip the store if ``per`` is not in use and the store is *idle*: no loaded row waits for its
-        time, and only time or an answer can bring it work. The periodic reload of its rows then waits for a later
-        call."""
+        cheap, they skip the store if ``per`` is not in use and the store is *idle*: no request to it is queued, and
+        no loaded row is due, or waits for its time or for room. The periodic reload of its rows then waits for a
+        later call."""
         # ``has_met_rules``: this node has met a *rule* (a ``per`` option) in a task, the store or the ledger.
         skips_store = is_routine and not self._lines.has_met_rules and self._delays.is_idle
         if skips_store and self._partitions.are_read:

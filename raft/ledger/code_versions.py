@@ -43,8 +43,8 @@ def declare(state: LedgerState, command: Declare) -> Done:
     check_number("the length of code", len(command.code), VERSION_BYTES, VERSION_BYTES)
     check_number("the length of handlers", len(command.handlers), 1, CODE_BYTES_MAX)
     note_queues(state, command.handler_queues)
-    # Forget the nodes that have gone. Nodes without disks get a new name at each start, so the table would grow for
-    # ever. A node that comes back declares its code again.
+    # Forget the nodes that have gone. Nodes without disks get a new name at each start, so ``code_of`` would
+    # otherwise grow for ever. A node that comes back declares its code again.
     running = running_nodes(state)
     state.code_of = {node: code for node, code in state.code_of.items() if node in running}
     state.code_of[command.node] = command.code

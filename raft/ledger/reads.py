@@ -98,9 +98,9 @@ class LedgerReads:
 
     def time_at(self, wall_ms: int) -> int:
         """Returns the present ledger time, for ages that people see. It is usually ``now_ms``. But ledger time
-        stands still while no container runs, and catches up later. If it has stood for over five seconds at
-        ``wall_ms`` (the wall clock now), this returns about what it will show after catching up. Like the catch-up,
-        this adds at most a quarter of the time for which ended tasks are remembered."""
+        stands still while no container runs or reaches the database, and catches up later. If it has stood for over
+        five seconds at ``wall_ms`` (the wall clock now), this returns about what it will show after catching up.
+        Like the catch-up, this adds at most a quarter of the time for which ended tasks are remembered."""
         return time_at(self._state, wall_ms)
 
     @property
@@ -112,14 +112,14 @@ class LedgerReads:
 
     @property
     def run_doubt(self) -> RunDoubt:
-        """Which runs of workflows may repeat tasks, because a restore from a backup may have lost the end of their
-        histories."""
+        """Which runs of workflows might start a step twice, because a restore from a backup may have lost the end
+        of their histories."""
         return self._state.run_doubt
 
     @property
     def database_ms(self) -> int:
-        """The clock of the containers' database (ms), as the last ``Advance`` has reported it. That is the command
-        that moves ledger time. The next one sees from this how long ledger time has stood still
+        """The clock of the containers' database (ms), as the last ``Advance`` has reported it. ``Advance`` is the
+        command that moves ledger time. The next one sees from this value how long ledger time has stood still
         (raft/ledger/standstills.py). An outdated ``Advance``, whose sender had not seen the present value, does not
         change it. 0 before the first ``Advance``, before version 8, and if the nodes have disks."""
         return self._state.database_ms
@@ -140,7 +140,7 @@ class LedgerReads:
 
     @property
     def absent(self) -> Mapping[int, Session | WorkerLease]:
-        """The silent sessions and leases whose tasks may still run, by number."""
+        """The sessions and leases that have timed out, but whose tasks may still run, by number."""
         return MappingProxyType(self._state.absent)
 
     def all_leases(self) -> list[WorkerLease]:
@@ -176,9 +176,9 @@ class LedgerReads:
     def served_queues(self) -> dict[str, frozenset[str]]:
         """Returns the queues whose tasks each live node takes; an empty set: those of all queues.
 
-        Nodes that take no tasks are left out. Only joins and heartbeats name the queues, and no snapshot has them.
-        So after a snapshot was loaded, a node counts as one that serves all queues until one of its heartbeats is
-        applied."""
+        Nodes that take no tasks are left out. Only a node's registration and heartbeats name its queues, and no
+        snapshot has them. So after a snapshot was loaded, a node counts as one that serves all queues until one of
+        its heartbeats is applied."""
         heard = self._state.heard
         return {
             session.node: frozenset(heard[number].queues if number in heard else ())
@@ -569,10 +569,10 @@ class LedgerReads:
 
     def leads_of(self, ids: Ids) -> list[TaskId]:
         """For those of the ids that were merged and have ended: returns their leads, each once. A task may wait for
-        another one and for all tasks that this submits. If that one was merged, the waiting task must look at what
-        the lead has submitted. The ledger keeps the link to the lead only until the Raft leader has copied it to
-        the task log, so the caller must look there, too. If the lead has submitted no tasks, the link is dropped
-        without a copy."""
+        a task T and for all that T submits. If T was merged, the waiting task must look at what T's lead has
+        submitted. The ledger keeps the link to the lead only until the Raft leader has copied it to the task log,
+        so the caller must look there, too. If the lead has submitted no tasks, the link is dropped without a
+        copy."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
 

@@ -2,8 +2,9 @@
 
 A handler may limit its starts in a window of time for each *value*: the arguments that its option ``per`` names,
 such as one customer. A value's *key* is a hash of the value and the handler's name, so each handler has its own
-count for a customer. With the option ``ordered``, the name of the order replaces that of the handler. So handlers
-that share an order also share the count, and must declare the same rate.
+count for a customer. With the option ``ordered``, a value's tasks run in sequence, and several handlers may share
+one such *order*. The key then has the order's name instead of the handler's. So these handlers share the count, and
+must declare the same rate.
 
 The *ledger* is the replicated record of tasks, and a *fence* is the index of the Raft entry in which it granted a
 start. Its clock (*ledger time*) moves in steps. There may be millions of values, so only a count is kept for each.
@@ -42,8 +43,8 @@ class StartGroup(msgspec.Struct, array_like=True):
     starts cannot exceed the rate."""
     steps: int = 0
     """How many steps of ledger time have passed since the grants, up to 2. The window begins only at the second,
-    because both may add time from before the grants, which would end the window too early: the leader may have read
-    its clock for the first step before the grants, and the second adds the time since that reading."""
+    because both steps may add time from before the grants, which would end the window too early: the leader may
+    have read its clock for the first step before the grants, and the second adds the time since that reading."""
     at_ms: int = 0  # the ledger time of the last of these steps; 0 before the first
 
     def each_key(self) -> Iterator[bytes]:

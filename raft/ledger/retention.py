@@ -11,9 +11,9 @@ The *ledger* is the replicated record of tasks, and *ledger time* is its clock, 
 Two kinds of tasks stay even when their retention is over. The first kind was claimed before and waits again,
 perhaps in a queue that is paused for months (before version 6 of the ledger's rules it was forgotten, too). If
 forgotten, it would begin at attempt 1, with all its retries, and its worker would not look for what an earlier
-attempt has left. The second kind has a *permit*: its turn under the limits or the order of one account or the like
-(the handler's option ``per``). For example, a dead task with a permit must go on holding back its account's later
-tasks.
+attempt has left. The second kind has a *permit*: its turn among the tasks of one account or the like, which the
+handler's option ``per`` limits or keeps in order. For example, a dead task with a permit must go on holding back
+its account's later tasks.
 
 A variable ``value`` is a task's state in the ledger. Its ``fence`` is the number of the task's last claim; 0 if
 there was none.

@@ -1,4 +1,4 @@
-"""What the ledger remembers so that something late cannot undo a person's cancel or reschedule. Version 8.
+"""What the ledger remembers so that something late cannot undo a person's cancel or reschedule.
 
 The *ledger* is the replicated record of tasks, and a *claim* is its permission to run one. *Ledger time* is its own
 clock. A *reschedule* gives a waiting task another due time.
@@ -7,9 +7,9 @@ A person may retry a dead or cancelled task. The retry first *parks* the task's 
 command makes the task waiting, and the leader moves the parked message into the task log. The command may arrive
 late, when another retry has already moved that message, and the task was cancelled again. A cancel parks no new
 message, so the late command would leave the task waiting for ever. So the command names the Raft index and the
-ledger time that its sender had seen, and does not undo a later cancel. But a cancelled task's state has only the
-ledger time of the cancel, and that clock moves in steps. So if a cancel follows a retry within one step, the ledger
-also keeps the index of the cancel's entry (``cancels``).
+ledger time that its sender had seen, and the ledger refuses it after a later cancel. But a cancelled task's state
+has only the ledger time of the cancel, and that clock moves in steps. So if a cancel follows a retry within one
+step, the ledger also keeps the index of the cancel's entry (``cancels``).
 
 A reschedule changes the due time of all copies that the task log has of a task. But a leader that was frozen in the
 middle of a person's retry may append another copy of the task at any time, with the old due time. And a busy node
@@ -128,10 +128,10 @@ class Steering:
     ) -> None:
         """Call it when ids that had a state in the ledger get another one. Their notes in the five tables stay if
         they go on waiting, or go on running or being in doubt. Otherwise the notes are dropped, with two
-        exceptions: a due time that is still ahead stays until the task ends, and ``expires_from`` is dropped only
-        by a cancel. A cancel at the time ``revived_ms`` is noted in ``cancels``. ``index`` is that of the entry
-        being applied, ``now_ms`` the ledger time, and ``wall_ms`` the wall clock of the node that sent the
-        entry."""
+        exceptions: a due time that is still ahead stays until the task ends (with ``_ONLY_STORED``, if its
+        reschedule has succeeded), and ``expires_from`` is dropped only by a cancel. A cancel at the time
+        ``revived_ms`` is noted in ``cancels``. ``index`` is that of the entry being applied, ``now_ms`` the ledger
+        time, and ``wall_ms`` the wall clock of the node that sent the entry."""
         stays_waiting = isinstance(old, Waiting) and isinstance(new, Waiting)
         stays_at_work = isinstance(old, OpenClaim | Suspect) and isinstance(new, OpenClaim | Suspect)
         if not (stays_waiting or stays_at_work):

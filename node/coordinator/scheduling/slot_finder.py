@@ -82,7 +82,7 @@ class SlotFinder:
 
         The caller cancels expired tasks instead of claiming them, but only a limited number at once. When it has
         got that many, it adds the last piece's handler to ``enough``, and that piece's lane yields no more. So the
-        lane's other handlers do not take the free slots, and the stopped handler goes on at the next call."""
+        lane's other handlers do not take the free slots, and the handler in ``enough`` goes on at the next call."""
         self._was_crowded = self.crowded
         self.crowded = {}
         for lane in self._lanes:
@@ -139,8 +139,9 @@ class SlotFinder:
         assert first.sort_key is not None
         queue = first.batch.queue
         is_guest = first.epoch == GUEST
-        # ``gate.room`` may allow one task beyond a limit. When the ledger refuses that claim, it gives the lane a
-        # place in the queue for the limit. Guests do not wait here, so ``gate.free`` never does that.
+        # ``gate.room`` may allow one task beyond a limit, because the ledger answers that refused claim by giving
+        # the lane a place among those that wait for the limit. Guests do not wait here, so their place would only
+        # hold up others. ``gate.free`` allows no such extra task.
         allows = gate.free if is_guest else gate.room
         room = 0
         if lane.name == UNKNOWN_KIND or self.is_own(first):

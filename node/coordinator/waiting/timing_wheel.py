@@ -1,7 +1,7 @@
 """A hierarchical timing wheel (no I/O). It tells to the millisecond what is due, at a constant cost for each timer.
 
 Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels", SOSP 1987, scheme 7. Level ``n`` has 64 slots
-of ``64**n`` milliseconds. So level ``n`` belongs to the bits ``6n`` to ``6n + 5`` of a time. A timer is kept in the
+of ``64**n`` milliseconds. So level ``n`` stands for the bits ``6n`` to ``6n + 5`` of a time. A timer is kept in the
 level of the highest bit in which its due time differs from the wheel's time, so that
 
 - all timers of a level are later than the wheel's time, and earlier than all timers of higher levels. So the next
