@@ -7,7 +7,7 @@ needs memory only for what changes meanwhile, and for a copy of those Bloom filt
 keys) that still get keys.
 
 This is safe between two threads, because CPython runs the simple list, dict and bitarray operations that views use
-as one step each. The object must call its views *before* it changes a value. The reader must first copy the present
+as one step each. The object must tell its views *before* it changes a value. The reader must first copy the present
 value, and only then look whether the view has kept an old one. In the reverse order it could miss a change in
 between.
 
@@ -60,7 +60,6 @@ class Views[V]:
 
     def __init__(self) -> None:
         self._refs: list[weakref.ref[V]] = []
-        """Weak references, so that a view ends when its reader drops it."""
 
     def add(self, view: V) -> None:
         self._refs.append(weakref.ref(view))

@@ -198,7 +198,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     order allow a start now. Version 6."""
     grace_ms: int = 0
     """If their holder goes silent: how long the tasks may run on after its session or lease has expired. They are
-    suspects after that, or when the holder is closed. 0: as soon as it lapses. Version 7."""
+    suspects after that, or earlier if the holder signs off, registers anew or is known to be dead. 0: they are
+    suspects as soon as it lapses. Version 7."""
     after: Ids | None = None
     """The claim is rejected unless all of these tasks are executed; None: no such condition. So one proposal can
     settle a task and claim the task that waits for it. Version 7."""
@@ -269,8 +270,9 @@ class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
     testify once about an id and fence: its later testimony changes nothing, and is answered FENCED if it would
     close the suspect. NEVER_STARTED is also FENCED once any incarnation has said that the task started, or may
     have: the record of that start may have been lost since. A settlement as DOUBT counts as the testimony of the
-    holder's incarnation. A node may have sent that for a remote worker. So the worker's own report is sent with its
-    lease's incarnation plus 1, or it could not close the suspect.
+    holder's incarnation. A node may send such a settlement for a remote worker, and so use up the worker's one
+    testimony. So the worker's own report is sent with its lease's incarnation plus 1, or it could not close the
+    suspect.
     """
 
     node: str
@@ -298,8 +300,8 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, tag="R"):
     fence: int = 0
     delay_ms: int = 0  # NOT_EXECUTED: until the next attempt. Version 6
     gave_up: bool = False
-    """As ``failed``, and the handler said that another try would not help. The node that claims the task next
-    makes it a dead letter. Version 6."""
+    """Means all that the field ``failed`` does, and that the handler said that another try would not help. The node
+    that claims the task next makes it a dead letter. Version 6."""
     failed: bool = False  # NOT_EXECUTED: the handler has failed, which uses up a retry. Version 6
     may_repeat: bool = False
     """NOT_EXECUTED: if the lost attempt finishes after all, that does no harm, and no person need be told. Version
@@ -358,8 +360,8 @@ class Revive(msgspec.Struct, frozen=True, array_like=True, tag="V"):
     A task that was cancelled later stays cancelled. ``seen_index`` 0: no such condition. Version 7."""
     seen_ms: int = 0
     """The ledger compares this with the time of the cancel, because a cancelled task's state has no index of the
-    cancel's entry. ``seen_index`` detects two things that the time cannot: a later claim, and a later cancel at the
-    same ledger time, which moves only in steps."""
+    cancel's entry. ``seen_index`` detects two things that the time cannot: a later claim, and a retry and cancel
+    that both came later, but at the same ledger time (it moves only in steps)."""
     forgotten: bool = False
     """Whether to revive also ids that the ledger does not know. The proposer has seen that they have failed, so
     long ago that the ledger has forgotten them. Version 8."""
@@ -402,7 +404,7 @@ class Hold(msgspec.Struct, frozen=True, array_like=True, tag="O"):
     """The task's new due time (wall clock); 0: the time of any earlier reschedule stays in force. A reschedule
     holds the task, writes this time to the task log, and ends the hold. With the ending command (``hold_ms`` 0),
     the ledger notes the time, and grants no claim before it. With ``hold_ms`` above 0, the write may yet fail. So
-    the ledger then notes the time only if an earlier reschedule has left a later one, which it replaces
+    the ledger then notes the time only if it already has a later one for the task, which it replaces
     (raft/ledger/steering.py). Version 8."""
     turn: int | None = None
     """Only one reschedule at a time may work on a task, or the task log and the ledger could end up with different

@@ -46,8 +46,8 @@ registered anew, as after a restart."""
 
 
 def overrule(state: LedgerState, ids: Ids, suspect: Suspect, may_repeat: bool) -> None:
-    """Remembers the claim if its holder was silent. Call it when a suspect is resolved as "not executed": by a
-    check, the handler's policy for doubts (``on_doubt``), or a person."""
+    """Remembers the claim if its holder may still run the task (``_SILENT``). Call it when a suspect is resolved as
+    "not executed": by a check, the handler's policy for doubts (``on_doubt``), or a person."""
     if state.version >= OVERRULED_SINCE and suspect.why in _SILENT:
         state.overruled.add(ids, Overruled(replace(suspect, held_reason=""), state.now_ms, may_repeat))
 

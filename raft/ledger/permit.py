@@ -20,9 +20,9 @@ from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 
 CLOCKS_APART_MS = 5_000
-"""By how much two clocks may differ without harm. This margin is added when the ledger compares submit times to see
-whether a debounced task is older than its value's last executed one, and when ledger time is used to end a
-debounce. Ledger time moves in steps of usually at most a second, so this covers a step, too."""
+"""By how much two clocks may differ without harm. This margin is added when the ledger checks whether a debounced
+task that comes late (as after a delay) was submitted before its value's last executed one, and when ledger time is
+used to end a debounce. Ledger time moves in steps of usually at most a second, so this covers a step, too."""
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -38,7 +38,7 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     offset: int
     """A recovery also gives permits to dead tasks and tasks in doubt, so that they go on holding back the later
     tasks of their value. These tasks are stored outside of the log's partitions, so they get a stand-in partition
-    and the offset 0. An offset of 0 does not prove that: it can also be a real one."""
+    and the offset 0. But a task in the log can have the offset 0, too."""
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one keeps this time,
     so that a stream of new tasks cannot prolong the wait (``debounce_left_ms``)."""

@@ -182,8 +182,9 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             # ``_was_cancelled_later`` compares times, but the ledger's clock advances in ticks. If another retry
             # has revived the task and it was cancelled again, all in the tick in which the proposer looked, that
-            # cancel has exactly the time ``seen_ms``, and is missed. If a cancel follows any revive within one
-            # tick, ``steering.cancels`` has the index of its Raft entry. So compare that with ``seen_index``, too.
+            # cancel has exactly the time ``seen_ms``, and is missed. If a cancel follows the revive of any task
+            # within one tick, ``steering.cancels`` has the index of its Raft entry. So compare that with
+            # ``seen_index``, too.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)
@@ -253,8 +254,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     turn: the answer has the turn's number in place of a fence, or is HELD while another reschedule has the turn.
     Later commands name that number. They get STALE if the turn is lost: another reschedule has taken it, or the
     task was claimed or cancelled in between and waits again. A recovery from a backup sends None, which needs no
-    turn. If its task runs or is in doubt, the answer is BUSY, but ``due_ms`` is noted all the same, in case the
-    task waits again."""
+    turn. If the task then runs or is in doubt, the answer is BUSY, but ``due_ms`` is noted all the same, in case
+    the task waits again."""
     state.check_ids("ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0

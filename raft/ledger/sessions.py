@@ -1,14 +1,14 @@
 """Sessions and the ledger's clock.
 
 A *session* is a node's registration in the *ledger*, the replicated record of tasks. Its heartbeats renew it, and
-it *lapses* without them. Then it is *absent* while its tasks may still run, and closes afterwards. If the node is
-heard before that, the session is live again (raft/ledger/absences.py). Each claim of a task says for how long the
-task may run on after its session has expired. After that time, or when the session closes, the task is *in doubt*:
-it does not run again until evidence or a decision allows that. A node's *incarnation* grows with each start, and
-each time that it joins anew because it has lost its session.
+it *lapses* without them. Then it is *absent* while its tasks may still run, and closes afterwards. If a heartbeat
+comes before it closes, the session is live again (raft/ledger/absences.py). Each *claim* (the right to run a task)
+says for how long the task may run on after its session has expired. After that time, or when the session closes,
+the task is *in doubt*: it does not run again until evidence or a decision allows that. A node's *incarnation* grows
+with each start, and each time that it joins anew because it has lost its session.
 
 *Ledger time* moves only by ``Advance``, in which the timekeeper (usually the leader) reports how much monotonic
-time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper adds
+time has passed. One ``Advance`` adds a limited time at most. The first ``Advance`` of a new timekeeper usually adds
 nothing, because the time that it measured may overlap with time that its predecessor has added already. If ledger
 time ran too fast, a session could lapse before its node has stopped working. If it runs a little slow, a session
 only lapses later.
@@ -160,7 +160,7 @@ def advance(state: LedgerState, command: Advance) -> Advanced:
     if command.timekeeper != state.timekeeper:
         # A new timekeeper's first Advance usually adds no time. It does in two cases: the ledger has never had a
         # timekeeper, or ``catch_up`` has just moved the clock. ``catch_up`` makes its jump shorter by
-        # ``advance_ms_max``, because it expects ``elapsed_ms`` to be added below.
+        # ``advance_ms_max``, to leave room for the ordinary step that is added below.
         takes_over = state.timekeeper != ""
         state.timekeeper = command.timekeeper
         if takes_over and state.now_ms == before:

@@ -90,7 +90,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The first number of the next range of task ids. The ledger never gives out a lower one."""
     last_session: int
     """The number of the newest *session*, a node's registration; 0: none yet. It is not a count: a session's number
-    is the index of the Raft entry that opened it, or this number plus one if that is higher."""
+    is the index of the Raft entry that opened it, or the previous session's number plus one if that is higher."""
     sessions: tuple[Session, ...]  # those of the live nodes
     nodes: tuple[tuple[str, NodeSeen], ...]
     """By the node's name: its *incarnation* at its last join, and the ledger's time of that. A node raises this
@@ -105,8 +105,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     (``LedgerState.tokens``)."""
     values: tuple[TaskValue, ...]
     """The distinct states in the map of states (not ``LedgerState.values``). Each is stored once, in the order in
-    which ``runs`` and then ``keyed`` first name it. From version 7 on, these three fields lack the failed tasks,
-    which follow the row."""
+    which ``runs`` and then ``keyed`` first name it. From version 7 on, this field, ``runs`` and ``keyed`` lack the
+    failed tasks, which follow the row."""
     runs: tuple[tuple[int, int, int], ...]
     """The map's runs, ascending: (start, count, position in ``values``)."""
     keyed: tuple[tuple[tuple[bytes, ...], int], ...]
@@ -182,13 +182,13 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     ids, so such a time can fire again."""
     set_aside: tuple[tuple[str, SetAside], ...] = ()
     """By name: schedules as they were before the leader deleted them or changed their times, kept in case the code
-    that declares them comes back. If it does within a day, they go on from here. The leader asks to keep a schedule
-    if that code is an application's newest version and no node runs it. It asks for every schedule if ``codes`` is
-    not empty, because any schedule may then be that of a remote worker that has gone. A changed schedule is in
-    ``schedules``, too, in its new form."""
+    that declares them comes back. If it does within a day, they go on from the state kept here. The leader asks to
+    keep a schedule if that code is an application's newest version and no node runs it. It asks for every schedule
+    if ``codes`` is not empty, because any schedule may then be that of a remote worker that has gone. A changed
+    schedule is in ``schedules``, too, in its new form."""
     declared_index: int = 0
-    """The last entry in which the leader changed the schedules that the code declares. 0: none. A change from a
-    leader that has not seen this entry is refused, because it could undo a newer deploy."""
+    """The index of the last Raft entry in which the leader changed the schedules that the code declares. 0: none. A
+    change from a leader that has not seen this entry is refused, because it could undo a newer deploy."""
     database_ms: int = 0
     """If the ledger is in PostgreSQL: the database's clock at the timekeeper's last report; otherwise, and before
     the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
@@ -199,10 +199,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     began a wait (by the sender's wall clock); 0 while ``database_ms`` is 0. After a gap, ``now_ms`` gains no more
     than the time since then, so a delay that such a command has just begun is not cut short."""
     firsts: FirstSubmitsRow = FirstSubmitsRow()
-    """The task log may have several submits of one id: Kafka stores a repeated idempotency key again, and another
-    producer may use a numeric id a second time. For such an id, this has a checksum of handler, arguments and some
-    options of the first submit that asked to run. A submit with another checksum cannot run; an equal one is the
-    same task (dedup/first_submits.py)."""
+    """The task log may have several submits of one id: Kafka stores a repeated idempotency key again, and a program
+    that submits without Oncekeeper's client may choose a number that is in use. For such an id, this has a checksum
+    of handler, arguments and some options of the first submit that asked to run. A submit with another checksum
+    cannot run; an equal one is the same task (dedup/first_submits.py)."""
     lost_fences: tuple[tuple[Ids, int], ...] = ()
     """Ensures that the application gets only one *notice* that a task has failed for good. A node stores the notice
     before it tells the ledger. If the node dies in between, the attempt is put in doubt or given back unstarted,

@@ -42,9 +42,9 @@ class TaskState(msgspec.Struct, frozen=True):
     since_ms: int = 0
     """Since when a suspect, waiting, dead or cancelled task is in this state. The ledger forgets a dead or
     cancelled task some weeks after this time. To keep such a task longer, it moves this time forward, so then it is
-    no longer that of the task's end. It does so while other tasks wait for the task, while its message is unread
-    (as in a paused queue), or while a dead task has a permit, and so holds back later ones (raft/ledger/renewal.py,
-    raft/ledger/retention.py)."""
+    no longer that of the task's end. It does so while other tasks wait for the task, while its message is still
+    unread in the task log (as in a paused queue), or while a dead task has a permit, and so holds back later ones
+    (raft/ledger/renewal.py, raft/ledger/retention.py)."""
     why: str = ""
     """Why the id is in this state.
 
@@ -53,8 +53,8 @@ class TaskState(msgspec.Struct, frozen=True):
 
     Waiting: an attempt failed ("retry"), its claim was given back ("released"), it was a suspect and its holder
     reported that it had failed or never started ("testimony"), it was a suspect and somebody else decided that it
-    was not executed ("ruled"), it was retried after it was dead or cancelled ("revived"), or it got a new start
-    time before its first claim ("held").
+    was not executed ("ruled"), it was retried after it was dead or cancelled ("revived"), or it got or is getting a
+    new start time before its first claim ("held").
 
     Cancelled: "closed" if it was a dead letter that was given up, by a person, its workflow or a recovery."""
     by: str = ""

@@ -6,11 +6,11 @@ in *spans*, each of which is the outcome for some neighbouring ids. Each proposa
 counts as one further span.
 
 A node that got no answer proposes the same again. It must then get the first answers, and the commands must not
-take effect twice. The memory has three limits: on the sequences of each proposer, on the number of proposers, and
-on the total size. A sequence so old that its answers may be forgotten is refused, because it may have been applied
-before. So while one of its proposals is unanswered, a proposer must not send so many newer ones that a repeat would
-be refused (node/effects/proposer.py). It takes a new random id at each start, because its sequences begin at 1
-again.
+take effect twice. The remembered answers have three limits: on the number of sequences for each proposer, on the
+number of proposers, and on the total size. A sequence so old that its answers may be forgotten is refused, because
+it may have been applied before. So while one of its proposals is unanswered, a proposer must not send so many newer
+ones that a repeat would be refused (node/effects/proposer.py). It takes a new random id at each start, because its
+sequences begin at 1 again.
 
 A proposer is forgotten after ``idle_ms`` of ledger time (by default an hour) without a new proposal. So is the
 least recently used one if there are too many proposers or spans. In both cases the ledger takes its next proposal

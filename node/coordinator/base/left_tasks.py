@@ -19,9 +19,9 @@ RANGES_MAX = 20_000
 """How many ranges are noted for one partition. Beyond that, a stream's last range grows instead, and then also
 covers tasks of other streams."""
 ROWS_MAX = 200_000
-"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store. Nor
-does it move those there that have waited in the log for a day (``LeftStream.since_ms``). Tasks that find no room
-then stay in memory all the same, unless they were just read and can be left in the log."""
+"""With so many rows noted in all partitions (some 300 bytes each), the node leaves no more tasks in the store. It
+also stops moving tasks to the store after a day in the log (``LeftStream.since_ms``). Tasks that find no room then
+stay in memory all the same, unless they were just read and can be left in the log."""
 
 
 @dataclass(slots=True)
@@ -38,9 +38,9 @@ class LeftStream:
     since_ms: int
     """Since when the first of them could run (wall clock), or an earlier time. 0: unknown.
 
-    The partition's next owner would begin to read at these tasks, and so read later ones again that have run. The
-    cluster remembers such runs only for some weeks. So about a day after this time, if it is known, the left tasks
-    are moved to the store."""
+    The partition's next owner would begin to read at these tasks, and so also read later tasks that have run
+    already. The cluster remembers such runs only for some weeks. So about a day after this time, if it is known,
+    the left tasks are moved to the store."""
     tasks: int = 0
     """How many tasks were left, and are not back in memory yet."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)
@@ -110,8 +110,8 @@ class LeftRows:
         """Grows with each row that is taken out. So a row that is left later sorts behind those that have waited
         longer."""
         self._epochs: Mapping[int, int] = {}
-        """The partitions that this node owns, except those that belong to a single queue which is paused. Each has
-        its *epoch*, a number that changes whenever the node gets the partition anew."""
+        """The partitions that this node owns, except those of paused queues if each queue has its own (Kafka). Each
+        has its *epoch*, a number that changes whenever the node gets the partition anew."""
         self._size = 0
         """How many rows there are."""
         self.tasks: Counter[int] = Counter()

@@ -14,7 +14,7 @@ queue, as a delayed one does when it is due.
 A borrowed task is a *guest*. If this node has not asked to claim a guest within LOAN_MS (300 ms) of its arrival, it
 forgets the guest. The *owner*, the node that has read the task from the log of submitted tasks, then takes it back
 without being told. This node runs a claimed guest, and reports its result. If the guest fails for good, this node
-saves its message for a person. A retry is left to the owner, and so is a task of which nobody knows whether it took
+saves its message for a person. The owner deals with retries, and with a task of which nobody knows whether it took
 effect (node/coordinator/lender.py).
 
 A free slot goes to the node's own tasks, unless another node's are more urgent. Within a queue, offered tasks need
@@ -91,7 +91,8 @@ class Borrower:
     _slot_finder: SlotFinder  # finds room for the tasks of other nodes
     _gate: LimitGate
     """Knows the queues' weights, and how much the limits of rate and concurrency allow. It also measures how long
-    the ledger takes to answer: if that is long, the machines are slow, so a wish may take longer, too."""
+    the ledger takes to answer: if that is long, the machines are slow, so this node also waits longer for the
+    answer to a wish."""
     _numbers: Iterator[int]  # gives out the tickets, by which answers name their wishes
     _serves: Callable[[str], bool]
     """Whether this node's own workers, or workers on other machines that are connected to it, run tasks of a
@@ -152,8 +153,8 @@ class Borrower:
             self._looked_ms = now_ms
         kinds = self.heard.by_kind(session, now_ms)
         lanes = {kind: lane for kind in kinds if (lane := self._lane_for(*kind, paused)) is not None}
-        # Made at the first wish. A wish asks for at least the level of the next best offer, so that the owner lends
-        # no less urgent task if the offered one has left.
+        # ``levels`` is built when the first wish is made. A wish asks for at least the level of the next best
+        # offer. So if the offered task is gone, the owner lends none of a lower level than that other offer's.
         levels = None
         places = {}
         for kind, lane in lanes.items():
@@ -258,9 +259,9 @@ class Borrower:
             lane = self._lane_for(rest.batch.queue, rest.batch.handler, paused) if now_ms < until_ms else None
             while lane is not None:
                 if (piece := self._slot_finder.seat_guest(rest, self._gate, now_ms)) is None:
-                    # There is no room now, but keep the guest: short tasks are claimed ahead, by how long the
-                    # claimed ones will take, so their room changes from moment to moment. If this node forgot the
-                    # guest, nobody would run it until its owner takes it back.
+                    # There is no room now, but keep the guest: the node claims as many short tasks as it expects to
+                    # run soon, so the room for them changes from moment to moment. If this node forgot the guest,
+                    # nobody would run it until its owner takes it back.
                     self._guests.append((rest, until_ms))
                     break
                 self._account_for(lane, piece)
@@ -271,7 +272,7 @@ class Borrower:
 
     def _account_for(self, lane: Lane, guest: TaskSlice) -> None:
         """A guest uses up its queue's share of the workers like a task of this node. And the less urgent tasks that
-        it passes earn credit, which in the end raises their level, so that they do not starve."""
+        it overtakes earn credit, which in the end raises their level, so that they do not starve."""
         assert guest.sort_key is not None
         queue = guest.batch.queue
         slot_us = guest.count * lane.handler(guest.batch.handler).run_us

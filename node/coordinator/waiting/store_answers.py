@@ -6,8 +6,8 @@ does no I/O. It returns requests (*effects*), and gets each answer as an *event*
 number (*ticket*).
 
 The coordinator never calls these functions, because they wait for the store. The node calls them in a thread. Only
-reads that need no network run on its event loop: those of the embedded log, and of the node's own index of the rows
-in Kafka.
+reads that need no network run on its event loop: those of a log in a local SQLite file, and of the node's own index
+of the rows in Kafka.
 """
 
 from __future__ import annotations

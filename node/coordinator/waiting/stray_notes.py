@@ -11,8 +11,8 @@ That costs time, so the *ledger* (the cluster's replicated record of tasks) has 
 it may have strays, by the ledger's own clock. A node that knows of a stray keeps moving that time on. So the note
 does not expire, however long the stray waits.
 
-A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and it may be that no node
-reads one: they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be
+A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and perhaps no node reads
+any of them: they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be
 over), or with a node that still has the old code. So with each note, a node also tells the ledger the rules of that
 order's handlers in its own code. A node that finds other rules there than its own acts as if it had met a stray.
 While nodes differ in their code, they thus keep each other searching. If a deploy removes an order, the nodes note
@@ -71,7 +71,8 @@ class StrayNotes:
         self.hurry()
 
     def _has_our_rules(self, order: str) -> bool:
-        """Whether the ledger has a note of the order, and of each of its handlers with the rule of our code."""
+        """Whether the ledger has a note of the order, even an expired one, and has for each of its handlers the
+        same rule as our code."""
         values = self._ledger.values
         ours = self._rules.get(order, {})
         return order in values.strays_until_ms and ours.items() <= values.noted_rules.items()

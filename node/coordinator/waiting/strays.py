@@ -8,9 +8,9 @@ run. Waiting tasks may also be in the *store*, a table beside the log. A *piece*
 batch.
 
 A submitter chooses the partition by the handler's rule, so that a value has one line. Clients get the rules from
-the nodes. A *stray* is a task whose submitter lacked the present rule: another Kafka producer,
-a client that could reach no node, or older code. So it may be in any partition, and its value has a line
-(value_line.py) in each such partition.
+the nodes. A *stray* is a task whose submitter lacked the present rule: another Kafka producer, a client that could
+reach no node, or older code. So it may be in any partition, and its value has a line (value_line.py) in each such
+partition.
 
 While an order has strays, each node reads its own partitions and those of the others (a *search*), and lists the
 tasks that it finds in an *index* (stray_index.py). The first task of a line may then ask for a permit only if a
@@ -20,8 +20,9 @@ submits contradict the order within a line.
 
 A line may overtake an earlier task that waits for a time or for other tasks, but the node first makes sure that
 this wait is not over. If the task waits for other tasks, the node lets its replica of the ledger catch up
-(``Confirm``). If it also waits for their descendants (the tasks that they have submitted), the node looks these up.
-If it waits for a time, and somebody has rescheduled tasks, the node reads that time again (stray_times.py).
+(``Confirm``). If it also waits for their descendants (the tasks that they have submitted, and so on), the node
+looks these up. If it waits for a time, and somebody has rescheduled tasks, the node reads that time again
+(stray_times.py).
 
 This file decides which lines wait, and wakes them. stray_indexer.py runs the searches. stray_notes.py keeps a
 *note* in the ledger for each order: until when it may have strays. A stray that no node has read yet is not noted.
@@ -63,12 +64,12 @@ LOOK_MS = 50
 """How often the node checks the lines that wait for an earlier task, and *tidies* the index: it removes the tasks
 that need no permit any more."""
 LOOK_VALUES = 256
-"""The most lines that the node checks each LOOK_MS, and the ``values_max`` for one tidying of the index. Few,
-because the event loop does nothing else meanwhile."""
+"""The most lines that the node checks each LOOK_MS, and the most values that one tidying checks in each of the
+index's two lists. Few, because the event loop does nothing else meanwhile."""
 
 # The bounds of ``Strays._renew_ms``. If a line waits so long for an earlier task, the index is made anew, because
-# its entry for that task may be outdated. For example, a node that does not run the task's queue may have appended
-# the task to a partition of a node that does.
+# its entry for that task may be outdated. For example, the task may have moved: a node that does not run its queue
+# appends it to a partition of a node that does.
 RENEW_MS_MIN = 10_000
 RENEW_MS_MAX = 600_000
 KEEP_MS_PER_TASK = 1
@@ -112,8 +113,9 @@ class Strays:
     _search_began_ms = 0
     """When the latest search began (monotonic clock)."""
     _awaiting_task: OrderedDict[tuple[int, bytes], _HeldLine] = field(factory=OrderedDict, init=False)
-    """The lines that wait for an earlier task of their value. That task is in another partition, or in their
-    own if the line does not list it. Here and below, a line is named by its partition and the key of its value."""
+    """The lines that wait for an earlier task of their value. That task is in another partition, or in the line's
+    own but missing from the line (see ``_earlier``). Here and below, a line is named by its partition and the key
+    of its value."""
     _awaiting_search: dict[int, dict[bytes, None]] = field(factory=dict, init=False)
     """The lines that wait for a search, because an earlier stray may be unknown. For example, no search that began
     after their first task was read has ended yet, or the index is outdated. For each partition, this is an ordered
@@ -255,9 +257,8 @@ class Strays:
             if known is None or (known.head, known.awaited) != (head, awaited):
                 self._awaiting_task[partition, key] = _HeldLine(head, awaited, self._now_ms)
             return True
-        # The line waits for no task now, so remove its entry. ``_look_at_held`` does that early only if the awaited
-        # task needs no permit any more. If that task has got a later due time instead, the entry would stay, and in
-        # the end cause a needless new index.
+        # The line waits for no task now, so remove its entry. If the awaited task was only rescheduled to a later
+        # time, ``_look_at_held`` would keep the entry, and in the end cause a needless new index.
         self._awaiting_task.pop((partition, key), None)
         if not has_sure_times:
             return True

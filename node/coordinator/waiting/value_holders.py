@@ -1,4 +1,4 @@
-"""Goes through the permits of a node's partitions at intervals, and finds their tasks if these are stuck (no I/O).
+"""Checks the permits of a node's partitions at intervals: updates their rules, and frees stuck tasks (no I/O).
 
 With ``per``, a task may start only with a *permit* for its *value*, such as one customer. The *ledger* (the
 cluster's replicated record of tasks) has all permits. A task that has one is its *holder*. The permit carries the
@@ -10,8 +10,8 @@ A holder that could start is usually on its way to a worker, or the first of its
 value). But it can be stuck, and then its value would wait for ever or too long. In one case, the partition's former
 owner has asked for the permit, and an earlier task has joined the line since. The holder then waits behind that
 task, which waits for the holder's permit. In another case, the holder's debounce is over, but its row in the
-*store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes a holder out of
-its line, or looks for it by id in the store if it is not in memory.
+*store* of waiting tasks has a later time, from an older rule or a wrong clock. So the node takes such a holder out
+of its line, where it could not start, or looks for it by id in the store if it is not in memory.
 
 A *round* goes through all permits once, in *steps*.
 """
@@ -158,8 +158,8 @@ class ValueHolders:
             # waits for a retry, a node has computed the row's time, perhaps wrongly. So there is no limit (ALL).
             #
             # Otherwise a retry's delay or a person may have chosen the time, and it must stay. So the limit is the
-            # end of the permit's debounce (``permit.due_ms``), plus MOVE_STEP_MS, because rows' times are rounded
-            # up to a multiple of that. Without a debounce that end is 0, so no such row is fetched.
+            # end of the permit's debounce (``permit.due_ms``), plus MOVE_STEP_MS, because a row's time may have
+            # been rounded up to a multiple of that. Without a debounce that end is 0, so no such row is fetched.
             is_our_time = permit.rule.merges and self._ledger.describe(permit.id).why != "retry"
             owned.missing_holders[permit.id] = ALL if is_our_time else permit.due_ms + MOVE_STEP_MS
             self._lines.has_met_rules = True  # while this is False, the node makes no loads for lines

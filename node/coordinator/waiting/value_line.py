@@ -54,8 +54,8 @@ class LineState(Enum):
     *sweep*) finds it."""
     LEAVING_FOR_SWEEP = auto()
     """As LEAVING, but its first task might get a permit. The line leaves because memory is short, too many lines
-    wait to ask, it is idle, or it is queued under a paused queue that its next task may not be in. Perhaps no
-    permit will become free to bring it back, so the store must be swept soon."""
+    wait to ask, or it is idle. Or it waits to ask until a paused queue is resumed, although its next task may now
+    be in a running queue. Perhaps no permit will become free to bring it back, so the store must be swept soon."""
 
 
 # These are read for each task, and Python finds a global faster than a member of an enum.
@@ -257,7 +257,7 @@ class ValueLine(msgspec.Struct, eq=False, gc=False):
         """Takes these tasks off the list, unless they are present. Call it when they may have gone to the store.
 
         The line then no longer knows what the store has from the lowest of them on, so no later task asks before
-        the next load. Returns that offset; ALL if all were present."""
+        the next load. Returns that lowest offset; ALL if all were present."""
         gone = [*filterfalse(self.tasks.get, offsets)]
         for offset in gone:
             self.tasks.pop(offset, None)
