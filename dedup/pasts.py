@@ -33,8 +33,9 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     failed: int = 0
     """How often the task has failed in all. It is set only when an attempt in doubt turns out to have failed, and
     includes that failure; 0: that has not happened. The ledger does not know how many retries the handler allows.
-    So it lets the task wait, and the next node to claim it decides by this number whether it is a dead letter. An
-    ordinary failure does not change this field, because then the node that ran the attempt decides at once."""
+    So it allows a further attempt, and the node that claims the task decides by this number whether to make it a
+    dead letter instead. An ordinary failure does not change this field, because then the node that ran the attempt
+    decides at once."""
     gave_up: bool = False
     """At the last failure that ``failed`` counts, the handler said that another try would not help."""
     away_fence: int = 0

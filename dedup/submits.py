@@ -21,7 +21,7 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_from_ms: int
     """The handler's option ``expires`` is a duration, which counts from this time: the task's submit, or its due
     time if that is later. A task that still waits at the end of it, even for a retry, is cancelled. If the task
-    stands for others, this is the latest such time among it and them."""
+    stands for others, the latest of all their times counts, including its own."""
     has_waited: bool = False
     """Whether the task had a delay or waited for other tasks (``after``), so that later submits may have overtaken
     it. With ``debounce``, this flag or ``has_moved`` makes the ledger look for a newer task that can stand for this

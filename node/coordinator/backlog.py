@@ -3,9 +3,9 @@
 The others are on disk, in one of two places. The *log* has the submitted tasks in partitions, which the node reads
 in order. A task that it reads and does not keep is *left* there: the node notes its offset, and gets it back by a
 *second read*. The *store* is a table of waiting tasks beside the log, from which the node *fetches* them. A *piece*
-is tasks that the node handles together: a part of one submitted batch, or single tasks that it has joined.
-``piece.row`` is the piece's row in the store (for joined tasks, one of their rows), or None if it came from the
-log.
+is tasks that the node handles together: a part of one submitted batch, or single tasks that it has *joined* into
+one batch. ``piece.row`` is the piece's row in the store (for joined tasks, one of their rows), or None if it came
+from the log.
 
 A node has room for ``ready_max`` tasks that wait only for a worker and their *claim*, the grant of the *ledger*
 (the cluster's replicated record of tasks) to run them. The tasks of one handler in one queue are a *stream*. No
@@ -28,8 +28,8 @@ divided equally among the partitions. Thus each partition has room for its oldes
     if it came from the store           in the store   by another fetch
     if it has been in memory            in the store   by a fetch, once the node has written it there
 
-In the last two cases, a slow stream has room for twice its share, and other streams for any number of tasks. But
-any stream sends tasks to the store for the reasons below: retries, delayed, heavy and old tasks. And some tasks are
+In the last two cases, a slow stream has room for twice its share, and other streams for any number of tasks. But in
+any stream, retries and delayed, heavy or old tasks may have to wait in the store (see below). And some tasks are
 not left in the log, however little room there is (``_may_be_left``).
 
 A retry queues up behind the tasks that wait already, like a new task. So it waits in the store while other tasks of
@@ -106,8 +106,9 @@ class Backlog:
     _old_look_ms: int | None = field(default=None, init=False)
     """When to look for old tasks again (monotonic clock). None before the first call of ``take_old``."""
     _stored_bytes: dict[StreamName, int] = field(factory=dict, init=False)
-    """For each stream whose heavy tasks were fetched and found no room: the average bytes of one such task. It says
-    how many to fetch next time. The entry goes when a fetch brings tasks of the stream that are not heavy."""
+    """For each stream whose heavy tasks were fetched and found no room: the average bytes of one such task.
+    ``wanted_from_store`` uses it to fetch fewer. The entry goes when a fetch brings tasks of the stream that are
+    not heavy."""
 
     @property
     def _may_store(self) -> bool:
@@ -146,8 +147,8 @@ class Backlog:
 
     def _share(self, stream: StreamName, partition: int) -> tuple[int, int]:
         """Returns how many tasks the stream may keep in memory, and how many it has. For a slow stream both numbers
-        are of this partition, else of the whole node. The second number includes the stream's tasks in ``_copies``,
-        but always only those of this partition."""
+        are of this partition, else of the whole node. The second number also counts the stream's tasks in
+        ``_copies``; of these, only this partition's, even if the stream is not slow."""
         unused = self._unused()
         counts = self._lanes.counts
         coming = self._copies.looked_up_of(stream, partition)
@@ -173,8 +174,9 @@ class Backlog:
         return wanted
 
     def wanted_from_log(self, stream: StreamName, partition: int, left: LeftStream) -> int:
-        """Like ``wanted``. ``left``: the tasks that the stream has left in this partition. If they are old, it
-        wants as many as one read may bring, even without room, because they will move to the store."""
+        """Like ``wanted``. ``left``: the tasks that the stream has left in this partition. If the first of them is
+        old, the stream wants as many as one read may bring, even without room, because they will move to the
+        store."""
         return self._settings.read_max if self._is_old(left.since_ms) else self.wanted(stream, partition)
 
     # --- tasks in the log -------------------------------------------------------------------------------------
@@ -272,8 +274,8 @@ class Backlog:
         store), with None for an empty part."""
         if self._must_go(piece):
             return None, piece
-        # ``sort_key`` is a piece's place among the tasks that wait for a claim. A piece that has one was queued
-        # before, and stays in memory, for example after a limit has refused its claim.
+        # ``sort_key`` is a piece's place among the tasks that wait for a claim. A piece that has one already stays
+        # in memory. For example, a limit has refused its claim, or its ``debounce`` has just ended.
         if piece.sort_key is not None:
             return piece, None
         is_retry = any(is_retry for _, is_retry in self._ledger.retries(piece.ids))

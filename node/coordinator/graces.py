@@ -4,7 +4,7 @@ worker in the cluster has expired (no I/O).
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run tasks. A longer grace lets
 more tasks finish while their node is only slow, or cannot reach the ledger. But if their node is dead and does not
 come back, the tasks wait for the end of the grace before they are *in doubt* (they may or may not have taken
-effect), and can be decided. So it is longer than the usual ``settings.grace_ms`` only where that delay costs
+effect), and can be decided. So a grace is longer than the usual ``settings.grace_ms`` only where that delay costs
 little. docs/internals/pauses.md gives the reasons."""
 
 from __future__ import annotations
@@ -20,15 +20,16 @@ def grace_ms_of(state: CoordinatorState, piece: TaskSlice, scopes: Scopes, rule:
     """Returns the grace for the tasks of ``piece``, which share a handler and options. It is 0, no grace, if the
     ledger's version has no graces yet, or this node does not know the handler.
 
-    ``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: their limits for each customer or
-    other value of ``per``, if any. ``piece.seat``: the remote worker that gets them; None: this node's own workers
-    do."""
+    ``scopes``: the queues and handlers whose limits hold for the tasks. ``rule``: the tasks' limits under the
+    option ``per``, such as for each customer; None: they have none. ``piece.seat``: the remote worker that gets
+    them; None: this node's own workers do."""
     ledger = state.ledger
     settings = state.settings
     info = state.lanes.info(piece)
     if ledger.version < GRACES_SINCE or info is None:
         return 0
-    # ``began_alone``: this node has a disk, and no other was configured at its start. ``sessions``: the live nodes.
+    # ``began_alone``: this node has a disk, and no other node was configured at its start. ``sessions``: the live
+    # nodes.
     if settings.began_alone and piece.seat is None and len(ledger.sessions) == 1:
         return settings.grace_ms_max  # a cluster of one node: no other could take the tasks over
     # With ``on_doubt="hold"``, a task in doubt would only wait for a person. So its grace may as well be its whole

@@ -5,9 +5,9 @@
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
 tells the ledger how the attempt has ended. With ``per``, a task also needs a *permit* for its value, such as one
-customer. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A task is *in doubt*
-if nobody knows whether it has taken effect. It then waits for a *ruling*, which says "executed" or "not executed",
-or leaves that to a person.
+customer. A *piece* is a part of one batch of tasks, or single tasks that the node has combined. A task is *in
+doubt* if nobody knows whether it has taken effect. It then waits for a *ruling*, which says "executed" or "not
+executed", or leaves that to a person.
 """
 
 from __future__ import annotations
@@ -82,9 +82,9 @@ class Claiming(msgspec.Struct):
     """The number of the pool of workers for which the tasks are claimed. If a limit refuses the claim, the ledger
     queues this pool up for that limit. It is 0 and unused if ``scopes`` is empty."""
     sort_key: tuple[int, int] = (0, 0)
-    """How urgent the first task is: since when it is ready (ms, wall clock; moved far back for a higher priority),
-    and a number that breaks ties. Of the pools that wait for a limit, the one with the lowest key is first. It is
-    unused if ``scopes`` is empty."""
+    """How urgent the first task is: since when it is ready (ms, wall clock; a higher priority makes this far
+    earlier), and a number that breaks ties. Of the pools that wait for a limit, the one with the lowest key is
+    first. It is unused if ``scopes`` is empty."""
     lease: int = 0
     """The ledger's number for the remote worker that shall hold the claim; 0: this node holds it."""
     needs_permit: bool = False

@@ -3,8 +3,8 @@
 In a rolling deploy some nodes run the new application already, and others still the old one. A task of a new
 handler waits on an old node until that node has the handler, or another one gets its partition. It also waits if
 code that is about to be deployed has the handler. And if the cluster uses remote workers, or its nodes have no
-disk, a worker or node that starts later may bring any unknown handler. All these count as "another node" here. If
-no other node has the handler, the task becomes a dead letter.
+disk, a worker or node that starts later may bring any unknown handler. In both cases, this file says that "another
+node" has the handler. If no other node has the handler, the task becomes a dead letter.
 
 The same holds for a task whose arguments a worker here has refused, as long as another node has the handler with
 other parameters. "Here" includes a remote worker that got the task from this node. Such a task is *unfit*. It has
@@ -20,7 +20,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.runmap import RunMap
 
 ASKING_LOOK_MS = 50  # how long a task waits at least for its next look, while the other nodes are being asked
-KNOWN_LOOK_MS = 1_000  # the same after they have answered that one has its handler, or while one is silent
+KNOWN_LOOK_MS = 1_000  # that wait, once a node has said that it has the handler, or while one is silent
 LOOK_US = 200
 """The *looks* at the waiting tasks of one handler are planned at least this far apart. Each checks whether one task
 (or several of one batch) may go on now, and takes some 10 µs. After a rollback to older code, programs may submit
@@ -62,8 +62,8 @@ class OtherApps:
         microseconds). The next look is planned at least LOOK_US after it."""
         self.unfit: RunMap[bool] = RunMap()
         """By id: the tasks whose arguments a worker here has refused, perhaps because its code is older or newer.
-        True: they wait while another node may have other code. False: no other node has, so they are tried here
-        again, and the next refusal makes them dead letters. A task that ends otherwise stays here until
+        True: they wait while another node may have other code. False: no other node has other code, so they are
+        tried here again, and the next refusal makes them dead letters. A task that ends otherwise stays here until
         ``forget_unfit``."""
 
     def leaves(self, ids: Ids) -> bool:

@@ -24,7 +24,8 @@ HANDLERS_KEPT: Final = 20_000
 
 
 def note_queues(state: LedgerState, declared: tuple[tuple[str, str], ...]) -> None:
-    """Adds the pairs (handler, queue) in ``declared`` to the table. Raises BadInput before it changes anything."""
+    """Adds the pairs (handler, queue) in ``declared`` to the table. If a name is invalid, raises BadInput before it
+    changes anything."""
     if state.version < HANDLER_QUEUES_SINCE:
         return
     for handler, queue in declared:

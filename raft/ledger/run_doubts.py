@@ -3,11 +3,11 @@
 A *run* is one call of a workflow, and its *steps* are the tasks that it starts. A run goes on from its history in
 the task log. If that log was restored from a backup (a *recovery*), the run starts steps that it may have started
 before. Such a step should be *in doubt*: it does not run until it is decided whether it took effect. But the backup
-lacks these steps. So the recovery notes a time in the *ledger* (the cluster's replicated state) instead. If a run
-was submitted before that time, nodes put each of its steps in doubt instead of running its first attempt, unless
-the step is safe to repeat (``on_doubt="rerun"``; node/coordinator/base/restored_steps.py). For a run that another
-run has started, the submit time of that other run counts. A node also begins the doubt if it finds that the task
-log has lost its latest data while the ledger has not (node/session/log_loss.py).
+lacks these steps, so nobody can list them. The recovery notes a time in the *ledger* (the cluster's replicated
+state) instead. If a run was submitted before that time, nodes put each of its steps in doubt instead of running its
+first attempt, unless the step is safe to repeat (``on_doubt="rerun"``; node/coordinator/base/restored_steps.py).
+For a run that another run has started, the submit time of that other run counts. A node also begins the doubt if it
+finds that the task log has lost its latest data while the ledger has not (node/session/log_loss.py).
 
 A person must decide each such step, even with ``on_doubt="skip"``, which would otherwise count it as executed. Only
 a *check* (the handler's function that looks for the effect) can decide instead, and only one that does not look by

@@ -2,15 +2,17 @@
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. A node's registration is
 its *session*, and a remote worker's is its *lease*. The field ``session`` has the number of either, and ``node`` is
-a node's name. Both hold *claims*, the rights to run tasks.
+a node's name. Both sessions and leases hold *claims*, the rights to run tasks. A worker sends no commands itself: a
+node sends them for it.
 
 A session or lease is *live* while it is renewed within its ``timeout_ms``, and *lapses* otherwise. A claim may let
-its task run on for an extra time (``grace_ms``). Until the last such time is over, the session or lease is only
-*absent*, and can come back. A claimed task becomes a *suspect* when its own extra time is over, or its session or
-lease closes: nobody knows whether it took effect. *Ledger time* is the ledger's own clock, which the leader moves.
+its task run on after the lapse for an extra time (``grace_ms``). Until the last such time is over, the session or
+lease is only *absent*, and can come back. A claimed task becomes a *suspect* when its own extra time is over, or
+its session or lease closes: nobody knows whether it took effect. *Ledger time* is the ledger's own clock, which the
+leader moves.
 
-raft/ledger/commands.py lists all commands. "Version N" says from which version of the ledger's rules on a command
-or field counts.
+raft/ledger/commands.py lists all commands. "Version N": the command or field counts from version N of the ledger's
+rules on.
 """
 
 from __future__ import annotations

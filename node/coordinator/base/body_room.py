@@ -2,16 +2,16 @@
 
 The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
 if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state
-their tasks are, from the read until they leave the memory. A *batch* is tasks that were submitted together, or that
-the node has joined. A *piece* is all or a part of one batch; ``piece.weight`` is what ``weight_of`` returns for
-that batch.
+their tasks are, from the read until they leave the memory. A *batch* is tasks that were submitted together, or
+single tasks that the node has combined. A *piece* is all or a part of one batch; ``piece.weight`` is what
+``weight_of`` returns for that batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
-number of tasks (node/coordinator/backlog.py), a stream has room while its heavy batches take fewer bytes than the
-whole node still has free. So a stream that is alone gets about half of the bound. Its further tasks stay on disk,
-in the log or in the log's *store* of waiting tasks, and the node goes on to the tasks of other streams behind them.
-But tasks that cannot wait on disk are kept in memory even without room, such as delayed ones that are read from the
-log.
+number of tasks (node/coordinator/backlog.py), a stream has room while its heavy batches take fewer bytes than are
+still unused of the node's bound. (So a stream that is alone gets about half of the bound.) Without room, a stream's
+further tasks stay on disk, in the log or in the log's *store* of waiting tasks, and the node goes on to the tasks
+of other streams behind them. But tasks that cannot wait on disk are kept in memory even without room, such as
+delayed ones that are read from the log.
 
 Bytes are added when tasks come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node adds up anew what it has (a *count*), when
@@ -37,8 +37,8 @@ def weight_of(batch: TaskBatch) -> int:
     """Returns the bytes of a heavy batch, and 0 for a light one."""
     bodies = batch.bodies
     size = len(bodies[0]) if len(bodies) == 1 else sum(map(len, bodies))
-    # A batch that waits for very many other tasks has a text with their order, which may be far longer than the
-    # bodies.
+    # A batch that waits for very many other tasks has a text with the order in which the submitter named those,
+    # which may be far longer than the bodies.
     size += len(order_of(batch.after))
     return size if size > LIGHT_BYTES * len(bodies) else 0
 

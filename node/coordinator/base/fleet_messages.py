@@ -29,7 +29,7 @@ class RemoteWorker(msgspec.Struct, frozen=True):
     """A digest of its handlers. Workers with equal digests and queues take the same tasks."""
     takes: Mapping[str, str]
     """For each of its handlers: a text that stands for the names and types of its arguments; "": unknown. If a
-    worker refuses a task's arguments, one with another text is tried."""
+    worker refuses a task's arguments, the node tries a worker with another text."""
     rooms: Mapping[str, int]  # how many tasks of each lane it runs at once; empty: it takes none for now
     is_near: bool = False
     """Whether the worker is connected to this node, and not reached through another one. If it is idle, it is

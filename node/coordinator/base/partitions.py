@@ -11,9 +11,9 @@ Each ownership of a partition is an *epoch*. Tasks that were read under an earli
 but they neither wait here nor move the position, because the partition's next owner reads them again.
 
 A *piece* is some neighbouring tasks that were submitted together (a *batch*), or tasks of one partition that the
-node has joined. The offsets of a joined piece may have gaps. The *store* is a table of waiting tasks beside the
-log. The *ledger* (the cluster's replicated record of tasks) says whether a task has run. A *value* is what a
-handler's option ``per`` names, such as one customer; its *rule* limits or orders the tasks of each value.
+node has *joined* into one batch. The offsets of a joined piece may have gaps. The *store* is a table of waiting
+tasks beside the log. The *ledger* (the cluster's replicated record of tasks) says whether a task has run. A *value*
+is what a handler's option ``per`` names, such as one customer; its *rule* limits or orders the tasks of each value.
 """
 
 from __future__ import annotations
@@ -179,7 +179,8 @@ class Partitions:
         return offset < partition.next_offset and not partition.offsets.has(offset)
 
     def are_passed(self, number: int, stream: StreamName, start: int, end: int) -> bool:
-        """Whether the position may pass all tasks from ``start`` to ``end`` (exclusive), all of this stream."""
+        """Whether the position may pass all tasks from ``start`` to ``end`` (exclusive). They must all belong to
+        this stream."""
         partition = self._owned[number]
         left = partition.left.streams.get(stream)
         return (left is None or end <= left.first) and partition.offsets.has_all(start, end)
@@ -331,8 +332,8 @@ class Partitions:
                 break
             if partition.exhausted and not partition.left.streams:
                 continue
-            # A second read is allowed up to twice ``window_max``. The tasks in memory may be waiting for tasks that
-            # were left, and would otherwise wait for ever.
+            # A second read is allowed until twice ``window_max`` tasks are in memory. The tasks in memory may be
+            # waiting for tasks that were left, and would otherwise wait for ever.
             in_memory = partition.in_memory() - in_overflows(number)
             is_reading = partition.read is not PageLoad.NONE
             if is_reading or self.is_paused(number) or in_memory >= 2 * self._settings.window_max:
@@ -410,11 +411,12 @@ class Partitions:
         - suspect: ``doubted``;
         - running: all others, also those that ``wait`` as HELD.
 
-        ``kept``: tasks that are being stored with a due time, looked up in the store, or checked for a cancel that
-        came while they were stored. ``in_hand``: by partition, how many tasks of the store this node is dealing
-        with, because their wait there may be over. It need not have fetched them yet. ``_Partition.in_memory`` does
-        not count them, so they are added to the unsettled tasks. ``further_ready``: by partition, how many tasks
-        wait behind others of their value, or are ``in_hand`` and wait to be fetched.
+        ``ready``: tasks that wait for a worker or their turn. ``kept``: tasks that are being stored with a due
+        time, looked up in the store, or checked for a cancel that came while they were stored. ``in_hand``: by
+        partition, how many tasks of the store this node is dealing with, because their wait there may be over,
+        whether it has fetched them yet or not. They are added to the unsettled tasks, because
+        ``_Partition.in_memory`` (like ``is_in_hand``) knows only those of the log. ``further_ready``: by partition,
+        how many tasks wait behind others of their value, or are ``in_hand`` and wait to be fetched.
         """
         early = [piece for piece, why in self._waiting if why in (Outcome.EARLY, Outcome.NEW)]
         elsewhere = [piece for piece, _ in self._waiting if piece.state is SliceState.ELSEWHERE]

@@ -68,8 +68,8 @@ class Closing:
     Work until the ledger has the settlement. 0: there was no Work, or the journal was told to forget it already.
 
     The number also tells when the node stops counting the tasks against the room of their pool of workers. With 0
-    the tasks have never started, and count until the ledger answers the settlement. Otherwise they have counted
-    until the worker's report."""
+    no worker has started the tasks under this claim, and they count until the ledger answers the settlement.
+    Otherwise they have counted until the worker's report."""
     number_at: int = 0
     """The index of the first of these tasks in that Work."""
     start_by_ms: int = 0
@@ -253,19 +253,18 @@ def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[
 def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
     """Whether the worker refused the tasks before it called their handler, because their arguments do not fit its
     code. An error that a handler raises has a ``cause``, and a refusal has none. Programs in other languages report
-    no causes at all, so for them this returns False. Their handlers are recognised because they name no parameter
-    types (``takes``), or fetch their tasks from outside of the cluster (kind "pulled")."""
+    no causes at all, so for them this returns False. The handlers of such programs name no parameter types
+    (``takes``), or fetch their tasks from outside of the cluster (kind "pulled")."""
     return ended is Ended.INVALID and closing.cause is None and bool(info.takes) and info.kind != "pulled"
 
 
 def end_before_start(attempt: int, past: Past, info: HandlerInfo, lost_attempts_max: int) -> str:
     """Returns why a task that was granted this attempt is settled as DEAD instead; "" if it may run.
 
-    An earlier attempt may have been in doubt until the ledger learned that its handler had failed: from the
-    worker's journal after its node had restarted, or from the late answer of an outside program. The ledger does
-    not know how many retries a handler allows, so it lets the task be claimed again, and this node must end it.
-    ``past.is_given_up``: that failure has left no retry, or the handler had said that a retry would not help
-    (``gave_up``).
+    An earlier attempt may have been in doubt until the ledger learned that its handler had failed, for example from
+    the worker's journal after its node had restarted. The ledger does not know how many retries a handler allows,
+    so it lets the task be claimed again. This node must end the task if that failure has left no retry, or the
+    handler had said that a retry would not help (``gave_up``).
 
     Attempts that are lost without a failure use up no retry. ``lost_attempts_max`` is how many further attempts a
     task gets for these."""

@@ -9,15 +9,15 @@ may or may not have taken effect.
 A node claims only tasks that it is about to start, so that few are in doubt when it dies. "About to" is a span of
 time, the *horizon* (the setting ``horizon_ms``), and not a number of tasks. For a handler with short tasks (see
 below), the node aims to have twice as many claimed as it has finished in the last horizon (by an exponentially
-weighted rate). It aims for at least one task for each free slot, plus about a quarter more. So tasks of five
-microseconds are claimed by the thousand.
+weighted rate). It aims for at least one task for each slot that no long task takes, plus about a quarter more. So
+tasks of five microseconds are claimed by the thousand.
 
-The factor of two lets the claim grow while the workers keep up: it doubles with each round trip, as in TCP's slow
-start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk), the rate stops growing,
-and so does the claim.
+The factor of two lets the number of claimed tasks grow while the workers keep up: it doubles again and again, as in
+TCP's slow start (Jacobson, 1988). When something limits the workers (their number, a lock, a disk), the rate stops
+growing, and so does that number.
 
 If the ledger takes longer to answer than the horizon, that *round trip* takes the horizon's place. Otherwise the
-rate would have faded before the next tasks arrive, and the claim would stay at one task for each slot.
+rate would have faded before the next tasks arrive, and the node would go on claiming only one task for each slot.
 
 Handlers with ``on_doubt="rerun"`` get a longer horizon, because their tasks in doubt simply run again, and nobody
 need find out whether they took effect.
@@ -158,8 +158,8 @@ class Lane:
     pool."""
     held_up_until_ms: int = field(default=0, init=False)
     """Workers have given back tasks that were queued behind slow ones. Until this time (monotonic clock) nothing
-    more is claimed, unless the pool is empty. 0: there is no such pause. A task's end, or a new size of the pool,
-    resets it to 0."""
+    more is claimed, unless the pool has no claimed task. 0: there is no such pause. A task's end, or a new size of
+    the pool, resets it to 0."""
 
     def held_up(self, now_ms: int) -> None:
         self.held_up_until_ms = now_ms + HELD_UP_MS
@@ -288,7 +288,7 @@ class Lane:
         stats = self.handler(name)
         alone = int(work_ms * 1000.0 / stats.run_us)
         if stats.run_us == RUN_US_UNKNOWN and self.length(name) == LONG:
-            alone = 1  # not measured here, but declared long, stuck, or found long by an earlier measurement
+            alone = 1  # declared long, stuck, or measured as long by another node or before a restart
         beside = min(int(work_ms * stats.rate(now_ms)), self.slots // 8)
         return max(1, min(tasks_max, max(alone, beside)))
 

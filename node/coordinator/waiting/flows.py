@@ -3,9 +3,9 @@
 A *flow* is a task with all that it has submitted, and that those have submitted in turn. Its *dependents* wait
 until all of these have ended. The log lists the tasks that each task has submitted, its *children*. A *walk*
 follows these lists, to find a task that has not ended. It works in *rounds*. A round does not follow the list of a
-task that has not ended; a later round goes on from there. One WalkFlows asks for one round of each of several
-flows. A task's state is in the *ledger* (the cluster's replicated record of tasks). A *piece* is some neighbouring
-dependents of one batch.
+task that has not ended; a later round goes on from there. The request WalkFlows asks for one round of each of
+several flows. A task's state is in the *ledger* (the cluster's replicated record of tasks). A *piece* is some
+neighbouring dependents of one batch.
 
     a dependent is checked --flow's state unknown or out of date--> WalkFlows --> FlowsWalked --> checked again
 

@@ -15,8 +15,8 @@ In any log, a *foreign* producer (one that is not Oncekeeper's client) may have 
 unrelated tasks have one id, and the one that comes second becomes a dead letter. Tasks that Oncekeeper has numbered
 itself need no fingerprint unless their number was ever bound, so that a large batch costs nothing more. If another
 producer names a number that was used without a fingerprint, the node searches the log for the first task, and
-compares the two. A *piece* is some neighbouring tasks of one batch, or a JoinedSlice: tasks that the node has
-joined. Each of its ``members`` is one task with its own batch, so some may be foreign and others not.
+compares the two. A *piece* is some neighbouring tasks of one batch, or a JoinedSlice: single tasks that the node
+has combined. Each of its ``members`` is one task with its own batch, so some may be foreign and others not.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ class LaterSubmits:
             return Fate.GOES_ON
         if standing.state == "cancelled" and not standing.fence:
             # The id was cancelled before any claim. This task is a later submit if it was stored after that cancel.
-            # Compare the ages, because the ledger has a clock of its own.
+            # The two times are by different clocks (wall and ledger), so compare how long ago each was.
             has_waited = task.is_delayed or bool(task.batch.after)
             stored_ms = task.batch.submitted_ms if has_waited else task.ready_ms
             is_later = wall_ms - stored_ms < self._ledger.now_ms - standing.since_ms

@@ -69,7 +69,7 @@ class _Read:
     may pass a piece, its ids are removed from the two dictionaries above."""
     left: int = 0
     """About how many of the noted tasks were left in the log, for LEFT_IDS_MAX. A task is added when it is noted,
-    and subtracted when it gets room in memory, and is looked up in the store."""
+    unless it is ENQUEUED. It is subtracted by ``look_up``, which happens when it gets room in memory."""
 
     def forget(self, offset: int, ids: Ids) -> None:
         for at, task_id in enumerate(ids, offset):
@@ -80,8 +80,8 @@ class _Read:
     def add(self, piece: TaskSlice) -> None:
         """Notes the piece's tasks as first copies, unless an earlier one is noted.
 
-        A delayed task may be appended to the log again when it is due (ENQUEUED). The earlier copy has then left
-        the store, so the new one always counts as first."""
+        A delayed task may be appended to the log again once it is due, and is then marked ENQUEUED. The earlier
+        copy has then left the store, so the new one always counts as first."""
         is_enqueued = piece.batch.then == ENQUEUED
         is_compared = is_keyed(piece) or not has_own_number(piece.batch)
         fingerprints = piece.fingerprints if is_compared else []
@@ -111,7 +111,7 @@ def may_have_copies(piece: TaskSlice) -> bool:
     """Whether the tasks may have a second copy that would wait differently. Two submits of a key may have any
     options. If Oncekeeper writes a task without a key twice, both copies have the same options. They can wait
     differently only if the task is delayed, and a person has changed the due time of one. A copy that was appended
-    because its task is due (ENQUEUED) always counts as first."""
+    again after its delay was over (ENQUEUED) always counts as first."""
     return bool(piece.batch.keys or piece.batch.due_ms) and piece.batch.then != ENQUEUED
 
 

@@ -5,8 +5,8 @@ A *line* has the waiting tasks of one value of ``per``, such as one customer (va
 *store* (a table of waiting tasks beside the log), or be *evicted*: its tasks go to the store, and the node forgets
 it.
 
-Every task is read, however many wait before it, so a flood of one value hides no other value. What does not fit
-into memory goes to the store: the later tasks of a long line; *blocked* lines that have made no progress for
+The node reads on in the log even if very many tasks of one value wait, so these hide no other value. What does not
+fit into memory goes to the store: the later tasks of a long line; *blocked* lines that have made no progress for
 ``idle_ms``; and further lines of a group (see below) in which many wait to ask already. A line is blocked if its
 value has no free permit, or may have an earlier task outside of the line. None of this can change the order in
 which a value's tasks start. Lines are shortened or evicted only if the ledger's version shows that all nodes can
@@ -125,8 +125,8 @@ class ValueCache:
 
     def _is_crowded(self, line: ValueLine, first: InLine, group: LineGroup) -> bool:
         """Whether the line must leave the memory, because its group has no room for another line that waits to ask.
-        The handler and queue of such a group are also noted in ``crowded`` of the line's range of hashes. That
-        slows down the sweep, which would only bring more lines."""
+        If the group has no room, this also notes its handler and queue in ``HashRange.crowded``. That slows down
+        the sweep of the line's range, which would only bring more lines."""
         _, handler, queue, adds = group
         is_heavy = first.piece.weight > 0 and adds and self._lacks_bytes(first)
         if self.has_room(group, is_heavy) or not self._lines.may_store:
@@ -175,8 +175,8 @@ class ValueCache:
 
     def evict(self, line: ValueLine, needs_sweep: bool) -> None:
         """Sends the line's tasks to the store. A blocked line is usually loaded again when a permit of its value
-        becomes free. ``needs_sweep``: this line may not be waiting for a permit to become free, so a sweep must
-        bring it back."""
+        becomes free. ``needs_sweep``: perhaps no such event will come for this line, because it is not waiting for
+        a permit to become free. Then a sweep must bring it back."""
         if self._lines.may_store:
             self._cut(line, 0)
             if line.state is not ASKING:  # an ASKING line is examined again after its answer
@@ -251,9 +251,10 @@ class ValueCache:
                     yield line, head is None
 
     def _stays_for_search(self, line: ValueLine) -> bool:
-        """Whether the line only waits until all partitions were searched for earlier tasks (strays.py). Such lines
-        all go on at once, and loading each from the store would take far longer than the search. False if its
-        first task is heavy, and memory is short."""
+        """Whether the line only waits until all partitions were searched for earlier tasks of its value, which a
+        submitter that lacked the rule of ``per`` may have put there (strays.py). Such lines all go on at once, and
+        loading each from the store would take far longer than the search. False if its first task is heavy, and
+        memory is short."""
         is_waiting = line.key in self._lines.strays.awaiting_search(line.partition)
         return is_waiting and not self._lacks_bytes(_first(line))
 

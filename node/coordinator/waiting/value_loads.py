@@ -145,9 +145,9 @@ class ValueLoads:
         A submitter that does not know the handler's ``per``, such as another Kafka producer, may put a value's
         tasks into any partition. If that may have happened, a line of ordered or debounced tasks waits until all
         partitions were searched for earlier tasks of its value (strays.py). Making further lines would take time
-        from that search. And when it ends, all these lines want a permit at once. Only ``ready_max`` lines may wait
-        in memory to ask for one, and all later lines would go to the store. So only a small part of that number may
-        wait for the search."""
+        from that search. And when it ends, all these lines want a permit at once. If they filled the ``ready_max``
+        places for lines that wait to ask for one, all later lines would go to the store. So only a sixteenth of
+        that number may wait for the search."""
         return len(self._lines.strays.awaiting_search(partition)) > self._settings.ready_max // 16
 
     def found(self, partition: int, short_hash: int) -> None:
@@ -244,8 +244,8 @@ class ValueLoads:
         owned = self._lines.owned[event.load.partition]
         wanted = owned.loading or {}
         old_lines = len(owned.lines)
-        # *Bare*: the store has nothing for any line, so a new line needs no first load. That is not sure if
-        # ``missed`` has an entry, because that line may have got rows during the load.
+        # *Bare*: the store has nothing for any line, so a new line needs no first load. But ``missed`` has the
+        # lines that sent tasks to the store during the load, and the load may not have seen those rows.
         owned.is_bare = event.is_bare and not owned.missed
         owned.finds_rows = len(found) > LINES_MAX // 4
         unread = range(self._partitions.read_to(owned.partition) + 1, event.log_end)
