@@ -90,8 +90,8 @@ class Claimer:
         self._learned: list[PutClass] = []
         """The *classes* that this node has measured for handlers: whether their tasks are short or long, and
         whether they compute rather than wait for I/O. The next proposal tells the ledger, once this node may claim.
-        All nodes follow the ledger's classes: they keep some slots for short tasks, and run computing ones in
-        processes."""
+        All nodes follow the ledger's classes: they usually keep some slots for short tasks, and run computing ones
+        in processes."""
         self._stuck_look_ms = 0
         """When to look again for handlers with *stuck* tasks (monotonic clock). A task is stuck if it has been at a
         worker for STUCK_MS, and either that worker has reported on a later task of the same handler, or no worker
@@ -100,8 +100,8 @@ class Claimer:
         for free slots, like long tasks."""
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
-        next claim. That is allowed only while proposals come steadily, and nobody waits for a task's end. The Raft
-        replica decides this, and the event ``EconomyChanged`` sets this field."""
+        next claim. That is allowed while proposals come steadily, and no node has asked for prompt news, as for a
+        caller who awaits a result. The replica decides this, and the event ``EconomyChanged`` sets this field."""
         self._next_claim_ms = 0
         """Until when settlements wait for the next claim at most (monotonic clock). The wait counts from the last
         proposal with a claim, and not from the end of the settled tasks."""
@@ -177,8 +177,8 @@ class Claimer:
     @property
     def _awaits_claim(self) -> bool:
         """Whether the settlements should go with the next claim, which will probably come soon. Only successes may
-        wait, and only if no task here waits for another one. Any other result has a next step, which the wait would
-        delay."""
+        wait, and only if no task here is known to wait for others (``after``). Any other result has a next step,
+        which the wait would delay."""
         is_soon = self.may_delay_settlements and self._state.now_ms < self._next_claim_ms
         return is_soon and self._may_claim and self._closings.are_done and not self._dependents
 
@@ -308,7 +308,7 @@ class Claimer:
         return list(claims.values()), list(expired.values())
 
     def _in_turn(self, enough: set[str]) -> Iterator[TaskSlice]:
-        """Gives out the free slots of this node's workers, and yields what may be claimed now.
+        """Gives out the slots of own and remote workers, and yields what may be claimed now.
 
         Guests that have arrived are first. Then slots are kept for tasks that other nodes offer, if those are more
         urgent than this node's own. Then come its own tasks, and last any other offered ones. For offered tasks,
@@ -328,7 +328,7 @@ class Claimer:
 
     def _claims_at_once(self, admits: list[Admitting]) -> list[Claiming]:
         """Claims tasks in the proposal that asks for their permits, which saves an entry of the ledger. This node's
-        own workers must be free for them, and no other task may wait in their lane. There must be no remote workers
+        own pool must have room for them, and no other task may wait in their lane. There must be no remote workers
         and no slots reserved for a queue, because only ``_gather_claims`` takes these into account. Tasks that may
         be merged, or may have to wait for more than their permit, are claimed later."""
         claims: _Claims = {}
@@ -348,9 +348,9 @@ class Claimer:
     def _claims_of_next(self) -> list[Claiming]:
         """Claims a task that waits for others (``after``) in the proposal that settles those as executed, so that
         each step of a chain needs only one entry of the ledger. No other piece may wait for them: several pieces
-        must go through a lane, so that their priorities decide. The task must wait for nothing else, not even for a
-        free worker of this node. As in ``_claims_at_once``, there must be no remote workers and no slots reserved
-        for a queue."""
+        must go through a lane, so that their priorities decide. The task must wait for nothing else. As in
+        ``_claims_at_once``, this node's own pool must have room, and there must be no remote workers and no slots
+        reserved for a queue."""
         if not self._dependents.tasks or self._ledger.version < AFTER_SINCE:
             return []
         claims: _Claims = {}

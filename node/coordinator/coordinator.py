@@ -19,9 +19,9 @@ the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks
 A *session* is this node's registration in the ledger. A *ticket* is the number by which an answer names its
 request, such as a *proposal*: the commands that go to the ledger together.
 
-A *suspect* is a task that may or may not have taken effect. A *ruling* decides that, by the lost node's record of
-what it ran (*testimony*), or by the handler's ``on_doubt`` (*policy*), which may call the user's *check*. A task
-that needs a person is *parked*: stored outside of the partitions.
+A *suspect* is a task that may or may not have taken effect. The lost node's record of what it ran (*testimony*) may
+decide that. Otherwise a *ruling* does, by the handler's ``on_doubt`` (*policy*), which may call the user's *check*.
+A task that needs a person is *parked*: stored outside of the partitions.
 
 ``on(event)`` returns effects. The node performs them (node/effects/performer.py) and passes their outcomes back as
 events. This class passes each event on to the part that it concerns, and then lets five parts, the *duties*, do
@@ -170,7 +170,7 @@ class Coordinator:
                 state.leased_at = state.ledger.applied_index
                 # Tasks that must run in order may stand in several partitions, also in those of other nodes.
                 # ``strays`` keeps their order, and remembers their due times for that. Without a session, this node
-                # was not told if somebody changed these times, so they count as changed.
+                # may have missed a change of these times, so they count as changed.
                 state.strays.rescheduled()
                 intake.session_opened()
             case m.SessionLost():
@@ -364,8 +364,8 @@ class Coordinator:
 
     @property
     def has_dependents(self) -> bool:
-        """Whether tasks of this node wait for others (``after``), in memory or in the store. If so, the node must
-        send ``TasksEnded`` for the ids for which ``awaits_any`` holds."""
+        """Whether this node knows of tasks that wait for others (``after``), in memory or in the store. If so, it
+        must send ``TasksEnded`` for the ids for which ``awaits_any`` holds."""
         return bool(self._state.dependents)
 
     @property
@@ -451,9 +451,9 @@ class Coordinator:
         return line.key in self._state.strays.awaiting_search(line.partition)
 
     def awaits_former_turn(self, key: bytes) -> bool:
-        """A deploy that changes a handler's ``per``, or the name in ``ordered="name"``, gives each value a new key
-        (hash). To keep the order, a line then waits while an earlier task has a permit under the old key. Returns
-        whether a line waits for a permit with this old ``key``."""
+        """A deploy that changes a handler's ``per``, or the name in ``ordered="name"``, may give each value a new
+        key (hash). To keep the order, a line then waits while an earlier task has a permit under the old key.
+        Returns whether a line waits for a permit with this old ``key``."""
         return key in self._state.lines.former.held
 
     def absent_from_lines(self) -> Iterator[tuple[int, int]]:

@@ -7,7 +7,7 @@ their ids. A *notice* is a task that tells the application of a parked one. An a
 has the handler for them: ON_DEAD for dead letters, ON_HELD for suspects.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A task that has failed is
-parked while the node still has its *claim*, the grant of the *ledger* (the cluster's replicated record of tasks) to
+parked before the node settles its *claim*, the grant of the *ledger* (the cluster's replicated record of tasks) to
 run it; a ``Closing`` is such a claim. A *fence* is a claim's number.
 
 A dead letter's notice is stored before the ledger hears of the failure, so that no crash can lose it. But if the

@@ -9,7 +9,7 @@ it is settled: its message is stored for a person.
 
 A *piece* is a part of one batch of tasks, or tasks that were submitted singly, and that the node treats as one to
 save time. A *Work* is the tasks that a worker gets in one message. ``piece.seat`` names the *remote worker* that
-gets them, a process on another machine that holds its claims itself; it is None for this node's own workers. A
+gets them, which connects over the network and holds its claims itself; it is None for this node's own workers. A
 *slot* is a worker's room for one running task.
 
 A *suspect* is a task *in doubt*: it may or may not have taken effect. A *pulled* task is fetched over HTTP and run
@@ -70,7 +70,7 @@ class Dispatcher:
         self._partitions = state.partitions  # the partitions that this node owns
         self._claimed_ids = state.claimed_ids
         """The ids that this node is claiming or has claimed, until the claim is refused or settled. So a task that
-        is in the log twice is claimed only once."""
+        is in the log twice has only one claim at a time."""
         self._working = state.working  # the tasks that workers have got, and not reported on yet
         self._closings = state.closings  # the settlements for the next proposal
         self._other_apps = state.other_apps
@@ -108,8 +108,8 @@ class Dispatcher:
             and self._other_apps.wait_ms(piece.batch.handler, self._state.now_ms)
         ):
             # This node lacks the handler, and another may have it. Give the claim back, so that the tasks wait for
-            # that node. When we asked for the claim, our application still had the handler, or the other nodes'
-            # answer that they lack it was still valid.
+            # that node. When the tasks entered their lane, our application still had the handler, or the other
+            # nodes' answer that they lack it was still valid.
             self._closings.append(closing.ended(Result.RELEASED))
         elif piece.seat is None and piece.batch.handler in self._lanes.remote:
             # Since we asked for the claim, it has turned out that only remote workers have the handler.
@@ -340,8 +340,8 @@ class Dispatcher:
         # For a remote worker ``is_ours`` is always False, because ``closing.session`` is then the worker's own
         # registration in the ledger (``seat.lease``). So its tasks are never sent twice under one fence.
         is_ours = self._may_start(closing.session, closing.fence) and self._partitions.is_ours(closing.piece)
-        # Is another worker likely to start the tasks? Not if they are pulled: then no program has asked for them.
-        # Nor if they came back because the pool is busy with slow tasks.
+        # Is another worker likely to start the tasks? Not if they are pulled: then usually no program asks for
+        # them. Nor if they came back because the pool is busy with slow tasks.
         has_worker = info is not None and info.kind != "pulled" and not is_held_up
         if info and has_worker and is_ours and not is_too_late and not self._stops.holds(closing.piece):
             # The claim is still valid, so another worker gets the tasks under the same fence.

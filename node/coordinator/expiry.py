@@ -45,7 +45,7 @@ def _overdue(state: CoordinatorState, piece: TaskSlice, before_ms: int) -> list[
     """Returns the expired tasks of the piece: those whose wait began before ``before_ms`` (wall clock). The wait
     begins at the submit or the due time, whichever is later. A person may have changed the due times of single
     tasks, so only a part of the piece may have expired. A retry does not restart the wait, except in the case that
-    the comment below describes. A task whose message has neither a submit time nor a due time never expires."""
+    the comment below describes. A task with neither a submit time nor a due time never expires."""
     parts = state.ledger.expires_from(piece.ids)
     overdue = [ids for ids, rescheduled_ms in parts if 0 < expires_from_ms(piece, rescheduled_ms) < before_ms]
     if not piece.batch.due_ms or (piece.row is not None and piece.row.reason is WaitsFor.TIME):

@@ -6,8 +6,8 @@
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
 tells the ledger how the attempt has ended. With ``per``, a task also needs a *permit* for its value, such as one
 customer. A *piece* is a part of one batch of tasks, or single tasks that the node has combined. A task is *in
-doubt* if nobody knows whether it has taken effect. It then waits for a *ruling*, which says "executed" or "not
-executed", or leaves that to a person.
+doubt* if nobody knows whether it has taken effect. A *ruling* on it says "executed" or "not executed", or leaves
+that to a person.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ class Claiming(msgspec.Struct):
     queues this pool up for that limit. It is 0 and unused if ``scopes`` is empty."""
     sort_key: tuple[int, int] = (0, 0)
     """How urgent the first task is: since when it is ready (ms, wall clock; a higher priority makes this far
-    earlier), and a number that breaks ties. Of the pools that wait for a limit, the one with the lowest key is
-    first. It is unused if ``scopes`` is empty."""
+    earlier), and a number that breaks ties. Of the pools that wait for a limit, those with lower keys are
+    preferred, but not strictly (raft/ledger/limit_queue.py). It is unused if ``scopes`` is empty."""
     lease: int = 0
     """The ledger's number for the remote worker that shall hold the claim; 0: this node holds it."""
     needs_permit: bool = False
