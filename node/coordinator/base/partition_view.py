@@ -34,8 +34,8 @@ class PartitionView(msgspec.Struct, frozen=True):
     suspect: int = 0
     """Those whose attempt has no known result, so that they may or may not have taken effect."""
     in_hand: int = 0
-    """How many tasks of the store the node is dealing with, because their wait there may be over. It need not have
-    fetched them yet. Their rows are still there, so a count of the store includes them, too."""
+    """How many tasks of the store the node is dealing with, because their wait there may be over, or their rows are
+    to be deleted. It need not have fetched them yet. A count of the store still includes their rows."""
     in_hand_untimed: int = 0
     """The tasks of ``in_hand`` that did not wait for a time, but for a paused queue, room in memory, a permit or
     other tasks."""

@@ -54,8 +54,8 @@ class _Partition:
     """The position that ``Partitions.moved`` has last returned, for the node to commit; at first, where reading
     began."""
     read: PageLoad = PageLoad.NONE
-    """Whether a read is under way. It is OUTDATED if tasks were appended meanwhile, because the read may miss
-    them."""
+    """Whether a read is under way. It is OUTDATED if tasks may have been appended meanwhile, because the read may
+    miss them."""
     reads_little: bool = False
     """Whether the next read is small, because many tasks of the last one had a rule of ``per``. Such tasks are
     handled one by one, so a large read would hold up the event loop."""

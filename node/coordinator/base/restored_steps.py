@@ -6,7 +6,7 @@ cluster's replicated record of tasks) has no trace of these. So the restore note
 such runs were submitted (``run_doubt.before_ms``, wall clock; raft/ledger/run_doubts.py). If a run, or the run that
 has started it, was submitted before that time, the node puts its steps *in doubt* (it is unknown whether they took
 effect) instead of starting them, unless they are safe to repeat (``on_doubt="rerun"``). That ends when a person
-*trusts* the runs (``oncekeeper workflow trust``).
+*trusts* the runs (``oncekeeper workflow trust``). The same doubt begins if the task log has lost data.
 
 Such a step may get another id than before. Its id is the hash of its *key*, which has the step's number and the
 run's *birth*: the second of the run's submit, and a random part. A run that had not begun in the backup begins

@@ -37,9 +37,9 @@ class ValueSettings(msgspec.Struct, frozen=True):
     merged into it."""
     sweep_rows: int = 128
     """How many rows of the store one step of a sweep reads (node/coordinator/waiting/hash_range.py). Two other
-    bounds follow from it. One request to the store loads at most ``4 * sweep_rows`` lines. And lines that a sweep
-    has found have waited already, so for them the bound ``ready_max`` is higher by ``2 * sweep_rows``."""
-    sweep_ms: int = 15_000  # the least time between two periodic sweeps
+    bounds follow from it. Besides a sweep, one request loads at most ``4 * sweep_rows`` lines. And lines that a
+    sweep has found have waited already, so for them the bound ``ready_max`` is higher by ``2 * sweep_rows``."""
+    sweep_ms: int = 15_000  # the least time between two periodic sweeps of the same part of the store
     idle_ms: int = 5_000
     """The time for two checks, and also the interval between them. First, a blocked line goes to the store if it
     has got no permit for this long. (A line that is not blocked, and only waits for its turn to ask, usually stays
@@ -48,8 +48,7 @@ class ValueSettings(msgspec.Struct, frozen=True):
     read_max: int = 512
     """How many tasks a read of the log asks for at most, if the partition's last read put at least half of this
     number into lines one by one. Each may need a new line, and a large read would block the event loop, which also
-    replicates the ledger. The log's reader also ends any read after about so many such tasks, but it always uses
-    the default value of this field."""
+    replicates the ledger. The log's reader has a similar bound, which is always this field's default."""
     overflow_row: int = 16
     """A batch can go into an overflow if it has at least so many tasks, all of one value and with small
     arguments, and that value's line is long already."""
@@ -74,14 +73,15 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     horizon_ms: int = 50
     """The node claims short tasks (under about 0.1 s) in advance: twice as many as its workers have lately finished
     in this time. If the ledger takes longer than this to answer, that time counts instead
-    (node/coordinator/scheduling/lane.py). It may claim more to keep all its workers busy."""
+    (node/coordinator/scheduling/lane.py). It may claim more to keep all its workers busy. A container claims in
+    advance only for ``on_doubt="rerun"``."""
     rerun_horizon_ms: int = 200
     """Replaces ``horizon_ms`` for handlers with ``on_doubt="rerun"``. Their tasks in doubt just run again, so it
     does little harm if the node has claimed many when it crashes."""
     keeps_journals: bool = True
     """Whether workers' records of tasks survive a crash. False marks a container. There, a task in doubt whose
-    handler this node lacks waits only about ``check_wait_ms`` for a node that has it. Then a person is asked.
-    With True, it waits as long as another node may have the handler."""
+    handler this node lacks waits at most about ``check_wait_ms`` for a node that has it. Then a person is
+    asked. With True, it waits as long as another node may have the handler."""
     has_links: bool = True
     """Whether this node reaches the remote workers that are connected to other nodes. Containers do not. With True,
     another node can give its ready tasks to any idle remote worker itself. So this node takes over (*borrows*) such
@@ -114,7 +114,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     """How long a task in doubt waits at most for its former holder to come back and report on it, from when this
     node meets the doubt. 0 in a container."""
     check_wait_ms: int = 300_000
-    """A handler's *check* looks whether a task in doubt took effect. If it cannot tell, it is asked again until
+    """A handler's *check* looks whether a task in doubt took effect. If it cannot tell yet, it is asked again until
     this long after the start of the doubt, and at least for a tenth of this time. Then a person is asked."""
     grace_ms: int = 0
     """A task's *grace*: how long it may run on after its silent holder's registration in the ledger has expired,

@@ -251,7 +251,7 @@ def _failed(closing: Closing, info: HandlerInfo, past: Past | None) -> Iterator[
 
 
 def is_unfit(closing: Closing, ended: Ended, info: HandlerInfo) -> bool:
-    """Whether the worker refused the tasks before it called their handler, because their arguments do not fit its
+    """Whether the worker refused the tasks before it called their handler, as when their arguments do not fit its
     code. An error that a handler raises has a ``cause``, and a refusal has none. Programs in other languages report
     no causes at all, so for them this returns False. The handlers of such programs name no parameter types
     (``takes``), or fetch their tasks from outside of the cluster (kind "pulled")."""

@@ -33,7 +33,7 @@ from oncekeeper.raft.ledger.answers import Span
 T = TypeVar("T")
 GUEST: Final = -1
 """Stands in ``TaskSlice.epoch`` for *borrowed* tasks. The owner of their partition had no free worker, and has sent
-them to this node to claim and run (node/coordinator/sharing/borrower.py). Only the owner retries them."""
+them to this node to claim and run (node/coordinator/sharing/borrower.py). The owner times their retries."""
 StreamName = tuple[str, str, int | None, bool]
 """Names a *stream*, a group of tasks that gets its own share of memory: a queue, a handler, the priority with which
 the tasks were submitted (None: the handler's), and whether they are delayed."""
@@ -182,10 +182,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     task: such tasks are bounded by their number."""
     sort_key: tuple[int, int] | None = None
     """Orders the tasks that wait for a claim, the lowest first: a time (ms, monotonic clock), and a number that
-    breaks ties. None until they are queued. A refused claim keeps the key, and an attempt clears it. Just before a
-    retry is queued, it gets a placeholder that means "as if submitted now".
+    breaks ties. None until they are queued. A refused claim keeps the key, and an attempt clears it. Just before
+    the retry of a failed attempt is queued, it gets a placeholder that means "as if submitted now".
 
-    The time is when this node queued them. Under a limit of rate or concurrency, except for retries, it is
+    The time is when their owner queued them. Under a limit of rate or concurrency, except for such retries, it is
     ``ready_ms`` (if 0: the submit or due time), converted to that clock. After a debounce, it is when that ended.
 
     The tasks also have a *level* of urgency. Each level subtracts more from that time than any wait can make up
@@ -214,10 +214,10 @@ class TaskSlice(msgspec.Struct, eq=False):
     None: no task had passed them, or the piece is queued again. Means nothing without a ``sort_key``."""
     is_sure: bool = False
     """Whether our replica of the ledger was confirmed to be up to date for these tasks. Only then does the node
-    believe that they, or those that they wait for, are dead or cancelled: a lagging replica may have missed that
-    somebody has retried them. The node also confirms its replica if that may be wrong about a permit. For example,
-    a task that was cancelled and retried has lost its permit, but a replica that lags still shows it. By using it,
-    the task would overtake earlier ones of its value. The next sorting clears the flag."""
+    believe the replica that they, or those that they wait for, are dead or cancelled: a lagging one may have missed
+    that somebody has retried them. The node also confirms its replica if that may be wrong about a permit. For
+    example, a task that was cancelled and retried has lost its permit, but a replica that lags still shows it. By
+    using it, the task would overtake earlier ones of its value. The next sorting clears the flag."""
     is_apart: bool = False
     """Whether each task needs a process of its own, because it may have killed a shared one. It is set before the
     piece waits for a claim."""
@@ -269,9 +269,9 @@ class TaskSlice(msgspec.Struct, eq=False):
 
     @property
     def first_submit_ms(self) -> int | None:
-        """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``. None of these was claimed
-        earlier. When they are in doubt, this time tells how far back a check must look for their effect. None:
-        there is no such task. 0: a message has no submit time."""
+        """The earliest submit time (wall clock) of the tasks without ``may_be_repeat``. When they are in doubt, it
+        helps to tell how far back a check must look for their effect. A keyed id may have had an earlier submit all
+        the same. None: there is no such task. 0: a message has no submit time."""
         return None if self.may_be_repeat else self.batch.submitted_ms
 
     @property
@@ -365,8 +365,8 @@ class JoinedSlice(TaskSlice, kw_only=True):
 
     ``batch`` has their ids, bodies and common options, and is never written anywhere. The offsets are in no order
     and may have gaps; ``offset`` is the lowest. ``ready_ms`` is that of the task that was joined first. Code that
-    stores a task, or needs its offset or row, calls ``unjoined`` first. A part with one task is a usual slice
-    again, with the options (the *header*) that the task has in the log.
+    stores the tasks calls ``unjoined`` first. A part with one task is a usual slice again, with the options (the
+    *header*) that the task has in the log.
 
     Tasks from the store have a row each, and ``row`` is just one of these. So it tells why the tasks have waited,
     but not where they stand.
