@@ -130,7 +130,7 @@ class _Ruling:
     """Whether a second run of the task does no harm: the handler allows it ("rerun"), or it has a ready-made check,
     such as ``checks.sql``, that rolls back the effect of a second attempt (``stops_repeats``). This matters if a
     frozen machine wakes, and finishes the lost attempt after the ruling "not executed". With False, the ledger then
-    warns people of a second effect."""
+    warns people if the task may have taken effect twice."""
 
 
 LOOK_MS = 50
@@ -231,7 +231,7 @@ class Suspects:
         """These partitions are another node's now, and so are their suspects.
 
         A doubt whose check is running, or whose ruling is made, still takes its course here. So both nodes may rule
-        on it, and the ledger accepts the first decision."""
+        on it, and the first ruling that ends the doubt counts."""
         self._undecided = {each: None for each in self._undecided if each.piece.partition not in partitions}
         self._parking = {piece: each for piece, each in self._parking.items() if each in self._undecided}
         self._waiting = [entry for entry in self._waiting if entry[2] in self._undecided]
@@ -299,9 +299,9 @@ class Suspects:
             return
         handler = doubt.piece.batch.handler
         if not handler:
-            # This is a log entry that cannot be decoded. If it were held, a person's "not executed" would have to
-            # append it to the log again, which is impossible. After this ruling it is claimed again, and becomes a
-            # dead letter.
+            # This is a log entry that cannot be decoded, or stands for a refused task. If the former were held, a
+            # person's "not executed" would have to append it to the log again, which is impossible. After this
+            # ruling it is claimed again, and becomes a dead letter.
             self._rule(doubt, Verdict.NOT_EXECUTED, "policy:undecodable", "what cannot be decoded never ran")
             return
         info = self.handlers.get(handler)

@@ -6,9 +6,9 @@ for this node's own workers. A *claim* is the grant of the *ledger* (the cluster
 run them, and a *fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger
 how they ended.
 
-The node claims short tasks (under about 0.1 s) before a worker is free, so they queue at the workers. A handler is
-*stuck* if the reports on some of its tasks are overdue (``Working.stuck`` has the measure). Its tasks then count as
-long ones, of which the node claims at most as many as the workers can run at once."""
+The node usually claims short tasks (under about 0.1 s) before a worker is free, so they queue at the workers. A
+handler is *stuck* if the reports on some of its tasks are overdue (``Working.stuck`` has the measure). Its tasks
+then count as long ones, of which the node claims only about as many as the workers can run at once."""
 
 from __future__ import annotations
 
@@ -111,10 +111,10 @@ class Working:
     def stuck(self, now_ms: int) -> frozenset[str]:
         """Returns the handlers with tasks that do not end. Call it every STUCK_MS.
 
-        Workers begin the Works of a handler in the order in which they got them, and there may be more than they
-        can run in STUCK_MS. So age alone does not make a Work stuck. A Work that has been out for STUCK_MS is stuck
-        if the last call already found it overtaken by a report on a later Work, or if no report on its handler's
-        tasks has come for STUCK_MS.
+        Workers begin the Works of one handler and queue in the order in which they got them, and there may be more
+        than they can run in STUCK_MS. So age alone does not make a Work stuck. A Work that has been out for
+        STUCK_MS is stuck if the last call already found it overtaken by a report on a later Work, or if no report
+        on its handler's tasks has come for STUCK_MS.
 
         Only a Work of the same remote worker counts as a later one; this node's own workers count as one worker.
         Otherwise a single worker that is cut off would make the handler stuck for all others, until its lease has

@@ -2,16 +2,16 @@
 
 The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
 if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state
-their tasks are, from the read until they leave the memory. A *batch* is tasks that were submitted together, or
-single tasks that the node has combined. A *piece* is all or a part of one batch; ``piece.weight`` is what
-``weight_of`` returns for that batch.
+their tasks are, from the read until they leave the memory. Tasks borrowed from another node do not count. A *batch*
+is tasks that were submitted together, or single tasks that the node has combined. A *piece* is all or a part of one
+batch; ``piece.weight`` is what ``weight_of`` returns for that batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the
 number of tasks (node/coordinator/backlog.py), a stream has room while its heavy batches take fewer bytes than are
 still unused of the node's bound. (So a stream that is alone gets about half of the bound.) Without room, a stream's
 further tasks stay on disk, in the log or in the log's *store* of waiting tasks, and the node goes on to the tasks
-of other streams behind them. But tasks that cannot wait on disk are kept in memory even without room, such as
-delayed ones that are read from the log.
+of other streams behind them. But some tasks are taken into memory even without room, such as delayed ones that are
+read from the log.
 
 Bytes are added when tasks come, but not subtracted when they go: tasks leave in many ways, and if the code missed
 one, the sum would grow until the node stops for ever. Instead the node adds up anew what it has (a *count*), when

@@ -70,9 +70,9 @@ class OthersUse(msgspec.Struct, frozen=True):
     """Another node has told what it uses and wants of the remote workers. This replaces its earlier ``load``.
 
     If the connection to that node ends, the caller makes this event itself: at first with the last ``load.parts``,
-    but with an empty ``load.hungry``. That node's tasks still take their slots, and other nodes take those tasks
-    over only once its registration in the ledger has expired (after ``session_timeout_ms``). So the caller clears
-    ``parts`` only after 1.5 times that timeout."""
+    but with an empty ``load.hungry``. That node's tasks still take their slots, and other nodes may take those
+    tasks over as late as when its registration in the ledger expires (after ``session_timeout_ms``). So the caller
+    clears ``parts`` only after 1.5 times that timeout."""
 
     node: str
     load: NodeLoad

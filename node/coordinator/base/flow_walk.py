@@ -18,7 +18,7 @@ With ``unique`` or ``debounce``, a task may be *merged* into another one, its *l
 merged task then also has the children of its lead. At first only the ledger records which task is the lead, and
 later the log does, so a walk asks the ledger first. The lead itself is no part of the flow: if it fails, so does
 the merged task. If a recovery from a backup has lost that record, each *possible lead* is a part of the flow. These
-are the tasks of the same handler and value of ``per`` (such as one customer) that had not ended at the recovery, or
+are tasks of the same handler and value of ``per`` (such as one customer) that had not ended at the recovery, or
 whose own flow had not.
 
 A *failed* task is *dead* (given up after its last attempt) or cancelled. It stays open, because a person may retry

@@ -39,8 +39,8 @@ class LeftStream:
     """Since when the first of them could run (wall clock), or an earlier time. 0: unknown.
 
     The partition's next owner would begin to read at these tasks, and so also read later tasks that have run
-    already. The cluster remembers such runs only for some weeks. So about a day after this time, if it is known,
-    the left tasks are moved to the store."""
+    already. The cluster may forget such runs after some weeks. So about a day after this time, if it is known, the
+    left tasks are moved to the store."""
     tasks: int = 0
     """How many tasks were left, and are not back in memory yet."""
     ranges: deque[tuple[int, int]] = field(default_factory=deque)

@@ -27,8 +27,8 @@ the owner queues it for its own workers again."""
 ASK_MS: Final = 2_000
 """How long a node waits for the answer to a wish."""
 OLDER_MS: Final = 1_000
-"""Among tasks of one queue and priority, a node prefers another node's task to its own only if it has waited this
-much longer. Without such a margin, nodes with equal backlogs would swap tasks all the time."""
+"""Among tasks of one queue and level (``Offer.waited_ms``), a node prefers another node's task to its own only if
+it has waited this much longer. Without such a margin, nodes with equal backlogs would swap tasks all the time."""
 
 Kind = tuple[str, str]
 """A queue and a handler."""
@@ -99,8 +99,8 @@ class LentTasks(msgspec.Struct, frozen=True):
     batch: TaskBatch  # has only the lent tasks
     row: WaitRow | None
     """Their row in the *store*, a table of waiting tasks beside the log. The row says where they stand in the log
-    and what they waited for, so the borrower can treat them as if it had fetched them itself. None: they came from
-    the log."""
+    and what they waited for. The borrower uses it to tell whether they have expired. None: they came from the
+    log."""
     ready_ms: int
     """Since when they could run (wall clock); 0: unknown."""
     waited_ms: int

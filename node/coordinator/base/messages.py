@@ -94,10 +94,9 @@ class Assigned(msgspec.Struct, frozen=True):
     queues: Mapping[int, str] = msgspec.field(default_factory=dict)
     """The queue of each partition, if the log gives every queue partitions of its own."""
     served: Mapping[int, frozenset[str]] = msgspec.field(default_factory=dict)
-    """For each partition of the cluster: the queues whose tasks its owner runs (*serves*); an empty set: all. If
-    this node reads a task of a queue that it does not serve, it appends the task to a partition whose owner does
-    (``Forward``). It also sees here whether other nodes may forward tasks to it. Empty if the log itself assigns
-    the partitions, or this node takes no tasks now."""
+    """For each partition of the cluster: the queues whose tasks its owner runs (*serves*); an empty set: all. This
+    node sees here where to pass on tasks of queues that it does not serve (``Forward``), and whether other nodes
+    may forward tasks to it. Empty if the log itself assigns the partitions, or this node takes no tasks now."""
     costs: Costs = msgspec.field(default_factory=Costs)
     """What the kind of log makes cheap or costly, such as whether its store needs a copy of each task."""
 
@@ -146,7 +145,7 @@ class OthersAsked(msgspec.Struct, frozen=True):
     run elsewhere (node/coordinator/other_apps.py):
 
     - True: another node has the handler, or new code or a later remote worker or node may bring it. The tasks wait.
-      If this node has the handler, too, only a node that has it with other parameters counts.
+      If this node has the handler, too, another node counts only if it has other parameters.
     - False: there is no such node. The tasks become dead letters. If this node has the handler, but has refused
       their arguments, it first tries them once more.
     - None: no node that answered has it, and some did not answer. The tasks wait for a limited time."""
@@ -265,8 +264,8 @@ class Tick(msgspec.Struct, frozen=True):
 
 class EconomyChanged(msgspec.Struct, frozen=True):
     """``saves``: whether settlements may wait a moment, to share a proposal and its disk write. It is True only
-    while proposals come steadily, and no node waits for what another one proposes, such as the end of a task
-    (raft/consensus/economy.py)."""
+    while proposals come steadily, and no voting node is known to wait for what another one proposes, such as the
+    end of a task (raft/consensus/economy.py)."""
 
     saves: bool
 
@@ -299,8 +298,8 @@ class Read(msgspec.Struct, frozen=True):
 
 
 class Propose(msgspec.Struct, frozen=True):
-    """Propose commands to the ledger. The answer is Answers. After a timeout the node proposes them again under the
-    same token, so that the ledger applies them only once."""
+    """Propose commands to the ledger. The answer is Answers. The node proposes them again until their outcome is
+    known (node/effects/proposer.py)."""
 
     ticket: int
     commands: tuple[Command, ...]
@@ -325,14 +324,14 @@ class Dispatch(msgspec.Struct, frozen=True):
     """None: that time is unknown, or the tasks ran before, or the worker only checks them, or ``is_adopted``."""
     seat: Seat | None = None
     """The remote worker that gets the tasks, and holds their claim. None: this node's own workers get them. A check
-    needs no claim, and always has None. If only remote workers have its handler, it goes to any of them."""
+    needs no claim, and always has None. If only remote workers have its handler, it goes to one of them."""
     is_adopted: bool = False
     """Whether the remote worker has the claim from earlier, usually through another node. Then it is only asked
     what became of the tasks."""
 
 
 class StartWorker(msgspec.Struct, frozen=True):
-    """Start another process for the lane, unless one is starting, or the lane has enough."""
+    """Start another process for the lane, if it starts them on demand, none is starting, and it has too few."""
 
     lane: str
 
