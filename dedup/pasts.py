@@ -21,7 +21,7 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lost: int = 0
     """How many attempts were in doubt, and were then resolved as "not executed" without a failure of the handler:
     for example by a person, the handler's policy for doubts, or its *check*, a function that looks for the effect.
-    An attempt does not count if its node reports that it never started.
+    An attempt does not count if the report "never started" ends its doubt.
 
     Lost attempts use up no retry. But nodes limit the number of all attempts, and beyond that limit the task fails
     for good (becomes a *dead letter*). If a policy or check says "not executed", the next attempt is delayed like a
@@ -37,7 +37,8 @@ class Past(msgspec.Struct, frozen=True, array_like=True, gc=False):
     dead letter instead. An ordinary failure does not change this field, because then the node that ran the attempt
     decides at once."""
     gave_up: bool = False
-    """At the last failure that ``failed`` counts, the handler said that another try would not help."""
+    """At the last failure that ``failed`` counts, the task was invalid, or the handler said that another try would
+    not help."""
     away_fence: int = 0
     """The *fence* (the number of the claim) of the attempt for which ``away_until_ms`` holds; 0: none. A program
     outside of the cluster has pulled that attempt, and runs on even if the node that gave it the task is lost. Both

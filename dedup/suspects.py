@@ -7,9 +7,9 @@ that grows when it registers again after it has lost its registration. A node's 
 start. A *range id* is a task's number; a *run* is consecutive ones. Other tasks have 16 bytes as their id (a
 *key*), such as the hash of an idempotency key.
 
-A suspect stays until evidence closes it: *testimony* (the holder's report from its own records), the handler's
-check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. A suspect that
-waits for a person's decision is *held*; that has nothing to do with its holder.
+A suspect stays until evidence closes it, such as *testimony* (the holder's report from its own records), the
+handler's check (a user's function that looks for the effect) or its policy for doubts, or a person's decision. A
+suspect that waits for a person's decision is *held*; that has nothing to do with its holder.
 
 Three testimonies close nothing: "started", "unknown", and "ran on" (the task still ran when its silent holder
 should have killed it). The suspect only records which incarnation gave them. "Finished" and "failed" close it, and
@@ -69,19 +69,18 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag="s"):
     - "replaced": a later incarnation of the holder has registered.
     - "left": the holder has signed off. A recovery from a backup signs off all holders that the backup has. The
       recovery also claims tasks itself, and then signs off, which puts these in doubt.
-    - "doubt": the holder itself has reported that it does not know the result, as when a worker process dies or is
-      killed at the time limit. The holder also reports this instead of starting a task that may have run before: so
-      long ago that the ledger has forgotten it, in another queue of its handler, or as a workflow's step before a
+    - "doubt": the holder, or a node in its name, has reported a doubt, as when a worker process dies or is killed
+      at the time limit. A node also reports this instead of starting a task that may have run before: so long ago
+      that the ledger has forgotten it, in another queue of its handler, or as a workflow's step before a
       restore."""
     since_ms: int
-    """When the claim became a suspect. Two periods count from here. During one, nodes repeat a check that cannot
-    tell yet. The other is the task's time limit, if programs outside of the cluster fetch such tasks: one may have
-    got it from the lost holder and still run it, so nodes wait."""
+    """When the claim became a suspect. Some waits count from here, such as the time for which nodes repeat a check
+    that cannot tell yet."""
     testified: tuple[int, ...] = ()
     """The incarnations of ``node`` whose testimony has closed nothing, in the order in which they gave it; at most
     TESTIMONIES_MAX. If ``why`` is "doubt", the holder's report of that doubt is the first. While this is empty, a
     node waits for a testimony (at most for its setting ``testimony_wait_ms``) before it applies the policy or
-    check."""
+    check. A remote worker's testimony counts under its incarnation plus 1 (raft/ledger/suspects.py)."""
     held_by: str = ""
     """Who has left this suspect to a person; empty if nobody has. "policy:hold": a node, whatever its reason was,
     such as the handler's policy or a check that cannot tell. "restore" or HELD_WITHOUT_MESSAGE: a recovery from a

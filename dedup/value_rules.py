@@ -51,12 +51,12 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     half full, so that the remaining room must be kept for claims (raft/ledger/values.py)."""
     debounce_ms: _Time = 0
     """A task waits this long after its submit, or after it became ready if that was later, as at the end of a
-    delay. Until a node has claimed it for a run, a newer task of its value replaces it."""
+    delay. Until a node has claimed it for a run, a newer task of its value normally replaces it."""
     debounce_max_ms: _Time = 0
     """Each newer task begins that wait anew. But the wait ends at the latest this long after the first task began
     to wait. This must be at least ``debounce_ms``, so a debounce always has such a bound."""
     defaults: str = ""
-    """The handler's default arguments, as a JSON object without spaces. If a body lacks a field that ``per`` names,
+    """The defaults of the fields that ``per`` names, as a JSON object without spaces. If a body lacks such a field,
     the default goes into the value instead. With ALL_ARGUMENTS the object has only digests of the defaults, because
     these may be long or secret. It may then also say which arguments are sets, times or decimals. Two equal sets,
     for example, may differ in their JSON, but must count as the same value (oncekeeper/message/value_forms.py)."""
@@ -98,9 +98,9 @@ class ValueRule(msgspec.Struct, frozen=True, array_like=True, cache_hash=True, d
     @property
     def grouping(self) -> str:
         """``per`` and ``ordered`` as one text, which the ledger notes for each ordered or debounced handler.
-        Submitters put the tasks of one value into one partition of the task log. If a deploy changes this text, a
-        value's earlier tasks may be in another partition than its later ones. The nodes then search all partitions,
-        to keep the order. A change of ``defaults`` or ``call`` does not show here."""
+        Submitters that know the rule put the tasks of one value into one partition of the task log. If a deploy
+        changes this text, a value's earlier tasks may be in another partition than its later ones. The nodes then
+        search all partitions, to keep the order. A change of ``defaults`` or ``call`` does not show here."""
         return f"{self.per} {self.ordered}"
 
     @property
@@ -154,8 +154,8 @@ def parse_rule(text: str) -> ValueRule | None:
 
 
 def rule_in_force(declared: str, carried: str) -> str:
-    """Returns the text of the rule that a task obeys. ``declared``: the rule in this node's code; ``carried``: the
-    rule that the submitter has put into the task's message. "" stands for no rule.
+    """Returns the text of the rule that a task obeys. ``declared``: the rule in the handler's code; ``carried``:
+    the rule that the submitter has put into the task's message. "" stands for no rule.
 
     During a deploy nobody knows which of the two is newer. So ``declared`` counts, unless ``carried`` is stricter.
     From the strictest down, the levels are: an order, a debounce, any other rule, no rule."""

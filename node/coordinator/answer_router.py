@@ -87,8 +87,8 @@ class AnswerRouter:
         self._intake.admitted(admitted, admitting.rule)
 
     def _refused(self, claiming: Claiming, piece: TaskSlice, answer: object) -> None:
-        """Lets the piece wait again. Its claim was refused for a reason that is not about the tasks, such as the
-        end of this node's session."""
+        """Lets the piece wait again. The whole claim was refused, for example because this node's session has
+        ended."""
         if claiming.is_at_once:
             # Admit and claim were sent in one proposal, so the admit may have failed, too. Then the task has no
             # permit. It returns to its line without the pause below, because the later tasks of that line cannot go
@@ -128,9 +128,9 @@ class AnswerRouter:
                 continue
             self._closed(piece)
             # LIMITED: a limit of rate or concurrency allows no more tasks now, or has just changed, or the task
-            # lacks its permit. UNALLOCATED: the id is a number that the cluster has never given out. LAPSED: the
-            # session or the remote worker's lease has ended, or was not renewed in time and gets no claims until it
-            # is.
+            # lacks its permit, or is not the next of its value. UNALLOCATED: the id is a number that the cluster
+            # has never given out. LAPSED: the session or the remote worker's lease has ended, or was not renewed in
+            # time and gets no claims until it is.
             if span.outcome is Outcome.LIMITED:
                 self._line_up.add(piece)
                 continue

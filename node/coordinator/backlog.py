@@ -93,8 +93,8 @@ class Backlog:
     _bodies: BodyRoom
     """Counts the bytes of the heavy tasks in memory."""
     _copies: SecondCopies
-    """On Kafka, holds tasks that were just read, while the node finds out whether their idempotency key was
-    submitted before. They will soon need room, so they count against their stream's share already."""
+    """On Kafka, holds tasks that were just read, while the node finds out whether the log has an earlier copy of
+    them. They will soon need room, so they count against their stream's share already."""
 
     store: Delays | None = field(default=None, init=False)
     """The node's access to the store. ``store.left`` lists the rows that wait there only for room. The field is
@@ -225,9 +225,9 @@ class Backlog:
         """Returns the tasks that the stream gets back from a second read, which went up to the offset ``end``."""
         left = self._partitions.left(partition).streams[stream]
         share, waiting = self._share(stream, partition)
-        # The read was no larger than the free room. So a stream that is not slow takes all its tasks, unless they
-        # are too heavy, and need not read them a third time. A slow stream asked for this read when half of its
-        # share was free (``wanted``). It gets that half, even if tasks from the store have filled it meanwhile.
+        # The read asked for no more than the free room. So a stream that is not slow takes all its tasks, unless
+        # they are too heavy, and need not read them a third time. A slow stream usually asks when half of its share
+        # is free (``wanted``). It gets that half, even if tasks from the store have filled it meanwhile.
         room = max(share - waiting, share // 2) if self._is_slow(stream) else self._settings.ready_max
         since_ms = left.since_ms
         first = left.first
