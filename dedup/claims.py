@@ -11,11 +11,11 @@ keeps the fence of the task's last claim (0: the ledger knows of none). By it th
 settlement repeats the last one, or is about an older claim. It can also tell whether the Raft entry that it is
 applying has granted a claim on this task already.
 
-``attempt`` counts a task's attempts from 1, and from 1 again after a person's retry. ``at_ms`` is when the task got
-its state, but it can move later in ``Dead``, ``Cancelled`` and ``Closed``. Times are *ledger time*, the clock that
-all replicas share. A *suspect* is a task in doubt: it may or may not have taken effect (dedup/suspects.py). A *dead
-letter* has failed for good. The ledger's setting ``closed_retention_ms`` (weeks) says how long it remembers dead
-and cancelled tasks.
+``attempt`` counts a task's attempts from 1, and from 1 again when it is revived (``Waiting.how``). ``at_ms`` is
+when the task got its state, but it can move later in ``Dead``, ``Cancelled`` and ``Closed``. Times are *ledger
+time*, the clock that all replicas share. A *suspect* is a task in doubt: it may or may not have taken effect
+(dedup/suspects.py). A *dead letter* has failed for good. The ledger's setting ``closed_retention_ms`` (weeks) says
+how long it remembers dead and cancelled tasks.
 
 ``IdIndex`` finds the ids under a fence without a walk over the whole map. So closing a session takes time for its
 own claims only, not for those of the whole cluster. The index may also list ids that have another fence or state by
@@ -55,7 +55,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     start while its new start time is being stored. Then the reschedule moves it back to the present.
 
     If the task still waits ``closed_retention_ms`` after this time, the ledger looks at it again. It keeps the
-    state, and sets this field to the present, if the task was ever claimed or has a *permit* (its turn under the
+    state, and sets this field to the present, if ``fence`` is not 0 or the task has a *permit* (its turn under the
     handler's option ``per``, such as a limit for each customer). Otherwise it forgets the state: the task counts as
     new, and still runs (raft/ledger/retention.py)."""
     how: str
@@ -65,7 +65,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     - "released": its holder gave the claim back without starting it.
     - "testimony": it was in doubt, and its holder has reported that it never started, or that it failed.
     - "ruled": it was in doubt, and was declared "not executed": by its handler's check (a function that looks for
-      the effect) or policy for doubts, by a person, or by the outside program that ran it.
+      the effect), by a policy for doubts, by a person, or by the outside program that ran it.
     - "revived": it was dead or cancelled, and may run again after a person's retry (of the task or its workflow),
       or after a recovery from a backup.
     - "held": it was new, and a reschedule has blocked its claims for a moment (see ``due_ms``). ``how`` stays when
@@ -90,9 +90,9 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):
 
 
 class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False):
-    """The task was cancelled, has expired (did not start in time), or was merged into a task that became a dead
-    letter or was cancelled (``MergedTask``). It may not start until it is revived (``Waiting.how``), or the ledger
-    forgets it (``at_ms``)."""
+    """The task was cancelled, has expired (it or its retry did not start in time), or was merged into a task that
+    became a dead letter or was cancelled (``MergedTask``). It may not start until it is revived (``Waiting.how``),
+    or the ledger forgets it (``at_ms``)."""
 
     fence: int
     by: str
@@ -107,9 +107,9 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 
 
 class Closed(Cancelled, frozen=True, array_like=True, tag="z", gc=False):
-    """The task was a dead letter, and was given up for good: by a person, by the workflow whose step it is, or by a
-    recovery from a backup. It counts as cancelled, and cannot be retried, except that the retry of a workflow
-    reopens its steps. ``by`` and ``at_ms`` say who has closed it, and when."""
+    """The task was a dead letter, and was given up for good: by a person, by its workflow, or by a recovery from a
+    backup. It counts as cancelled, and cannot be retried, except that the retry of a workflow reopens its steps.
+    ``by`` and ``at_ms`` say who has closed it, and when."""
 
     reason: str
     """Why it was closed."""

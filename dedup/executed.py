@@ -3,7 +3,7 @@
 That includes a task that was *in doubt* (nobody knew whether it took effect) and was declared executed. It also
 includes a task that never ran because another was executed in its place, as after a debounce.
 
-A *range id* is a number, and a *keyed id* (here also: a *key*) is 16 bytes: the hash of an idempotency key, or
+A *range id* is a number, and a *keyed id* (here also: a *key*) is 16 bytes: a hash, as of an idempotency key, or
 random. A task's id is one of the two. Range ids stay in the set for ever, because a *run* of consecutive ones needs
 next to no memory (dedup/ranges.py). Keyed ids stay for a set time, the *retention*, which begins anew if the key is
 *renewed*. After that the task looks new although it may have run. So if a node reads such a task from the task log,
@@ -11,8 +11,8 @@ which stores the submits, and the task is older than the retention, the node put
 
 Keyed ids are kept in *generations*, one for each period of *ledger time*, the clock that all replicas share
 (dedup/key_generation.py). A generation takes new keys for a quarter of the retention, and is removed (*retired*) as
-a whole once its newest key is older than the retention. So a key is remembered for at least the retention and,
-unless it is renewed, at most a quarter longer. While the retention stays the same, there are at most six
+a whole once its newest key is older than the retention. So, while the retention stays the same, a key is remembered
+for at least the retention and, unless it is renewed, at most a quarter longer. And there are at most six
 generations. Both upper bounds rely on the caller, which must call ``retire`` as time passes.
 
 Answers are always exact. Each generation has a Bloom filter, which only saves the exact look-up of ids that are

@@ -2,8 +2,8 @@
 is a dead letter that a person, its workflow or a recovery from a backup has given up.
 
 The ledger (the cluster's replicated state) remembers them for weeks, so there may be millions. This map from ids to
-states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id: the
-hash of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state.
+states therefore keeps its entries as sorted bytes (dedup/sorted_records.py). An entry is a *key* (a 16-byte id: a
+hash, as of an idempotency key, or random), or a *run* of consecutive *range ids* (numbers) with an equal state.
 
 An entry's bytes are its *record*: first a *name* of 16 bytes, by which it is sorted, then ``at_ms``, then the rest
 of its state. ``at_ms`` is when the task ended, by the ledger's own clock, or a later time if the ledger must
@@ -37,8 +37,9 @@ from oncekeeper.dedup.runmap import Runs, extend
 from oncekeeper.dedup.sorted_records import NAME_BYTES, TIME_BYTES, RecordsView, SortedRecords, name_of
 
 Failure = Dead | Cancelled | Closed
-"""``Dead`` is a *dead letter*: a task that has failed, and gets no further attempt. ``Cancelled`` also stands for
-tasks that have *expired*: they or their retry did not start in time. ``Closed`` is a subclass of ``Cancelled``."""
+"""``Dead`` is a *dead letter*: a task that has failed, and gets no further attempt by itself. ``Cancelled`` also
+stands for tasks that have *expired*: they or their retry did not start in time. ``Closed`` is a subclass of
+``Cancelled``."""
 
 _RUN = Struct(">QQ")  # the name of a run's record: end (exclusive), start
 _PREFIX_BITS = 25  # a bitmap of 4 MiB; with two million keys here, 6 % of all other keys need a search
@@ -66,7 +67,7 @@ class FailedMap:
 
     @property
     def size(self) -> int:
-        """How many bytes all entries have."""
+        """About how many bytes all entries have. Replicas may differ in this."""
         return self._runs.size + self._keys.size
 
     def get(self, task_id: TaskId) -> Failure | None:
@@ -174,7 +175,7 @@ class FailedMap:
         """Fills an empty map from the bytes that ``FailedView.pieces`` has made. Returns how many ids have each
         kind of state.
 
-        Raises ValueError or msgspec.DecodeError on damaged bytes."""
+        Raises ValueError or msgspec.DecodeError if the bytes are malformed."""
         numbers = Counter[type[Failure]]()
         for records in self._runs.restore(data):
             for (start, count), kind in zip(map(_run_in, records), _kinds(records), strict=True):

@@ -8,18 +8,19 @@ task's id a number that the cluster has not given to it.
 
 A *fingerprint* is a checksum of a record. When a node asks to run a task whose id may have other records, it sends
 the fingerprint. Such ids are: a key in a log like Kafka, a number that another producer may have chosen, and a
-number for which the ledger has had a fingerprint before. The ledger *binds* each id to the first fingerprint that
-it gets, and lets no record with another fingerprint run. (In a log like Kafka, a person's retry binds the id anew.)
-So a later submit cannot change a bound task's arguments, or the options that the fingerprint covers.
+number for which the ledger has had a fingerprint before. The ledger *binds* the id of a new or waiting task to the
+first fingerprint that it gets, and lets no record with another fingerprint run. (In a log like Kafka, a person's
+retry binds the id anew.) So a later submit cannot change a bound task's arguments, or the options that the
+fingerprint covers.
 
 A fingerprint is two checksums: that of handler and arguments, and that of the options for time limit, priority, the
 tasks to wait for, and what to do if one of these fails (oncekeeper/log/fingerprints.py). It is kept until its task
 is executed or forgotten. For an executed task, the checksum of handler and arguments is kept for up to two days.
 
 Of records with the same fingerprint any one may run, but only one. A node drops a later submit that differs from
-the first only in its options. One with another handler or other arguments becomes a dead letter (fails for good).
-But the node drops that, too, if its id is a key and its submitter tolerates the conflict. The cluster itself and
-the Celery adapter always do; other submitters can say so in the record.
+the first only in its options. One with another handler or other arguments becomes a dead letter (fails for good)
+under a new id. But the node drops that, too, if its id is a key and the conflict is tolerated: for Celery's tasks,
+for the cluster's notices to the application, or because the record says so.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Task ids, and ``Ids``, a batch of them.
 
-A task id is fixed before the first send. There are two kinds:
+Oncekeeper's client fixes a task's id before the first send. There are two kinds:
 
 - a *range id* is an ``int`` in ``1 .. 2**63 - 1`` out of a range that the cluster allocated by consensus.
   Ids that were allocated together stay together, so thousands of them are sent and stored as one run
@@ -8,6 +8,7 @@ A task id is fixed before the first send. There are two kinds:
 - a *keyed id* is 16 ``bytes``: the BLAKE2b digest of queue and idempotency key. A faster, non-cryptographic hash
   would let somebody craft a key with the id of another task, and that task would then never run. A client
   that has no range ids also uses such ids for tasks without a key, and draws them at random (SERIAL_BYTES).
+  Oncekeeper also makes them from other texts, as for the tasks of schedules.
 
 An *idempotency key* is a name that the user gives a task. Submits with the same key and queue get the same id, and
 so are one task, until the cluster forgets that id, by default weeks after the task's end
@@ -51,7 +52,7 @@ class Ids(msgspec.Struct, frozen=True, array_like=True):
     """Keyed ids, 16 bytes each."""
 
     def __len__(self) -> int:
-        if len(self.runs) == 1:  # the usual case, and this method is called for each task
+        if len(self.runs) == 1:  # the usual case, and this method is called very often
             return self.runs[0][1] + len(self.keys)
         return sum(count for _, count in self.runs) + len(self.keys) if self.runs else len(self.keys)
 
@@ -266,7 +267,7 @@ def _run_text(start: int, count: int) -> str:
 
 
 def parse_runs(texts: Iterable[str]) -> Ids:
-    """The inverse of ``run_texts``. Raises ValueError."""
+    """The inverse of ``run_texts``, except for what ``in_order`` changes. Raises ValueError."""
     return in_order(parse_parts(texts))
 
 

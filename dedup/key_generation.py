@@ -1,9 +1,9 @@
 """The executed keyed ids of one generation: an exact hash table, with a Bloom filter in front of it.
 
-The cluster must remember which tasks were executed. A *keyed id* (here: a *key*) is a task's id of 16 bytes: the
-hash of an idempotency key, or random. A *generation* has those that were executed (or renewed, to be kept longer)
-in one period of *ledger time* (the clock that all replicas share), and is forgotten as a whole. A *view* shows a
-generation as it was at one moment, so that a thread can write a snapshot while keys are added.
+The cluster must remember which tasks were executed. A *keyed id* (here: a *key*) is a task's id of 16 bytes: a
+hash, as of an idempotency key, or random. A *generation* has those that were executed (or renewed, to be kept
+longer) in one period of *ledger time* (the clock that all replicas share), and is forgotten as a whole. A *view*
+shows a generation as it was at one moment, so that a thread can write a snapshot while keys are added.
 
 The table uses linear hashing (Litwin 1980): it grows by one bucket at a time. A bucket is a ``bytes`` object that
 holds its keys end to end, and ``bytes.find`` searches it in C. The low bits of a key's hash select its bucket. The
@@ -17,8 +17,8 @@ buckets hold more than ``_FILL`` keys on average, the next bucket in turn splits
   would be hardly smaller, and a look-up there is a bisection in Python (23 steps at ten million keys) instead of
   one ``find``.
 
-A Bloom filter cannot grow, so it is replaced. When it is three quarters full, we begin a filter of twice its
-capacity. Each add then copies the keys of a few buckets into the new filter, and by the time the old filter is
+A Bloom filter cannot grow, so it is replaced. When it is three quarters full, we begin a filter of at least twice
+its capacity. Each add then copies the keys of a few buckets into the new filter, and by the time the old filter is
 full, the new one is complete and takes its place. So the work of an add stays in proportion to its number of keys.
 
 Table and filter depend on nothing but the sequence of adds, and a snapshot holds both as they are. A snapshot reads
@@ -151,7 +151,7 @@ class KeyGeneration:
 
     @classmethod
     def restore(cls, data: ByteReader, seed: int, error_rate: float) -> KeyGeneration:
-        """Reads a generation. Raises ValueError on damaged bytes."""
+        """Reads a generation. Raises ValueError if the bytes are malformed. Damaged keys are not noticed here."""
         start_ms, newest_ms, count, buckets, carried = data.unpack(_GENERATION)
         generation = cls(seed, start_ms, error_rate)
         generation.newest_ms = newest_ms
