@@ -11,8 +11,9 @@ A *lane* is one of the node's pools of workers, and has a *slot* for each task t
 itself, so that none of them can starve another. A *look* is one round in which the node decides what to claim.
 
 A *scope* names a limit, such as "queue:mail". A task's *sort key* is a pair: the time since which it is ready (made
-earlier if it is urgent), and a number that breaks ties. The lowest key is next, also among the tickets. Within a
-node that time is by the monotonic clock, and in the ledger by the wall clock.
+earlier if it is urgent), and a number that breaks ties. The lowest key is first. (Tickets are sorted by it, too,
+but not served strictly in that order.) Within a node the key's time is by the monotonic clock, and in the ledger by
+the wall clock.
 
 The application's code may *declare* limits. The node proposes them to the ledger once the node has a *session*, a
 registration there. Until the ledger has answered, the node claims no task that they concern.
@@ -38,13 +39,14 @@ LIMITED_SINCE = 2
 """The first version of the ledger that knows limits. While the cluster runs an older one, none is proposed."""
 LOOK_MS_MIN = 20
 LOOK_MS_MAX = 500
-"""After a limit has held tasks back, the node waits for its next look until the rates allow a start, but at least
-LOOK_MS_MIN and at most LOOK_MS_MAX. If no rate is used up, it waits LOOK_MS_MIN."""
+"""After a limit has held tasks back, a look is due when the rates allow a start, but after at least LOOK_MS_MIN and
+at most LOOK_MS_MAX. If no rate is used up, it is due after LOOK_MS_MIN."""
 ANSWER_TIME_FACTOR = 4
-"""Two deadlines allow for this multiple of the ledger's answer time (``answer_ms``), because a machine that is slow
-to answer is slow at other things, too. First: under a rate, a claimed task must start soon or be given back. Its
-deadline for that is at least this multiple, but at most START_WITHIN_MS_MAX (``start_within_ms``). Second: when a
-node lends ready tasks to another, both nodes add this multiple to their timeout for the loan."""
+"""Some deadlines allow for this multiple of the ledger's answer time (``answer_ms``), because a machine that is
+slow to answer is slow at other things, too. First: under a rate, a claimed task must start soon or be given back.
+Its deadline for that is at least this multiple, but at most START_WITHIN_MS_MAX (``start_within_ms``). Second: when
+a node lends ready tasks to another, the borrower keeps slots for them this much longer, and the lender takes them
+back this much later."""
 FADING = 0.9
 """With each new answer, ``answer_ms`` shrinks by this factor, but not below the time of that answer. So one slow
 answer is forgotten gradually."""
@@ -115,14 +117,14 @@ class LimitGate:
         limit; -1: they were never copied."""
         self.answer_ms = 0.0
         """How long the ledger's slowest recent answer to a claim took (see FADING); 0 before the first. It
-        lengthens deadlines (ANSWER_TIME_FACTOR). Also, a node without a disk claims only for idle slots, so a slot
-        may stand idle that long for each task. That time then counts as used by the task's queue, when queues share
-        the pool."""
+        lengthens deadlines (ANSWER_TIME_FACTOR). Also, a node without a disk usually claims only for idle slots, so
+        a slot may stand idle that long for each task. That time then counts as used by the task's queue, when
+        queues share the pool."""
         self._weights: dict[str, int] = {}
         """For each queue that has settings in the ledger: its weight, by which queues share the workers' time.
         Others have 1."""
         self.reserved: dict[str, int] = {}
-        """For each queue that reserves slots: how many. Long-running tasks of other queues do not get these."""
+        """For each queue that reserves slots: how many. Long tasks of other queues usually do not get these."""
         self.look_ms: int | None = None
         """When the next look is due (monotonic clock), because a limit may allow more then. None: no limit has held
         anything back in the last look."""

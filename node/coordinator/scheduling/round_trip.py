@@ -10,9 +10,9 @@ from collections import deque
 ANSWERS = 5
 """The median of so many answers counts, so that one or two which a failover has delayed are ignored."""
 ROUND_TRIP_MS_MAX = 500
-"""An answer that took longer counts as this long. A node claims short tasks before a worker is free, enough to keep
-its workers busy for at least twice ``usual_ms``. This bound keeps those tasks few, because if the machine is lost,
-nobody knows which of them have run."""
+"""An answer that took longer counts as this long. A node may claim short tasks before a worker is free, enough to
+keep its workers busy for at least twice ``usual_ms``. This bound keeps those tasks few, because if the machine is
+lost, nobody knows which of them have run."""
 
 
 class RoundTrip:

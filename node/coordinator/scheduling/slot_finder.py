@@ -65,7 +65,7 @@ class SlotFinder:
         their tasks would simply run again."""
         self.lack_workers: dict[str, None] = {}
         """An ordered set of the names of the lanes that would claim more if they had more ``ready`` slots. The
-        coordinator takes each out, and has a process started for it."""
+        coordinator takes each out, and asks for a further process, which the pool may refuse."""
         self.crowded: dict[Kind, int] = {}
         """The pairs of queue and handler whose ready tasks found no slot when this node last chose what to claim.
         The value is since when the pair has been crowded without any of its tasks being claimed here (monotonic
@@ -248,10 +248,10 @@ class SlotFinder:
         they serve the queue.
 
         If neither own nor remote workers serve the queue, the answer is True. Such tasks enter a lane only if this
-        node must claim them itself (node/coordinator/line_up.py). That happens in two cases. First, a task is so
-        old that the ledger may have forgotten its run. It would look new to another node, so it is claimed here,
-        only to be put in doubt. Second, a task is in a Kafka partition of a queue that is served here, although its
-        message names another queue."""
+        node must claim them itself (node/coordinator/line_up.py). For example, a task is so old that the ledger may
+        have forgotten its run. It would look new to another node, so it is claimed here, only to be put in doubt.
+        Or a task is in a Kafka partition of a queue that is served here, although its message names another
+        queue."""
         if piece.batch.handler in self._lanes.remote:
             return False
         served = self._settings.served

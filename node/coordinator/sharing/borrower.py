@@ -91,12 +91,11 @@ class Borrower:
     _slot_finder: SlotFinder  # finds room for the tasks of other nodes
     _gate: LimitGate
     """Knows the queues' weights, and how much the limits of rate and concurrency allow. It also measures how long
-    the ledger takes to answer: if that is long, the machines are slow, so this node also waits longer for the
-    answer to a wish."""
+    the ledger takes to answer: if that is long, the machines are slow, so this node also keeps the slots of an
+    unanswered wish for longer."""
     _numbers: Iterator[int]  # gives out the tickets, by which answers name their wishes
     _serves: Callable[[str], bool]
-    """Whether this node's own workers, or workers on other machines that are connected to it, run tasks of a
-    queue."""
+    """Whether this node's own workers, or workers on other machines that it reaches, run tasks of a queue."""
 
     heard: HeardOffers = field(init=False)
     """What the other nodes offer."""

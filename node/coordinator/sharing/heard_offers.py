@@ -116,9 +116,9 @@ class HeardOffers:
         return found
 
     def _open(self, own_session: int, now_ms: int) -> Iterator[tuple[int, Offer]]:
-        # While this node is not sure that its session is live, ``own_session`` is 0. It cannot recognize its own
-        # offers then, and may have noted them as another node's. Drop these, and the offers of sessions that have
-        # ended.
+        # While this node is not sure that its session is live, ``heard`` gets 0 as ``own_session``. It cannot
+        # recognize its own offers then, and may have noted them as another node's. Drop these, and the offers of
+        # sessions that have ended.
         if self._owners.pop(own_session, None) or not self._owners.keys() <= self._ledger.sessions.keys():
             self._tidy()
         for session, owner in self._owners.items():

@@ -2,13 +2,14 @@
 
 An *offer* names a *kind* of tasks (a queue and a handler) that is *crowded*: this node finds no room for them, at
 its own or at remote workers. Another node may then ask for a *loan* of some. Tasks of unknown handlers, those that
-an outside program pulls, and those that must run alone in a process are never offered. A *lane* is one pool of this
-node's workers, with the tasks that wait for it, and the cluster has one *session* for each live node.
+an outside program pulls, and those that run apart because their process crashed or hung are never offered. A *lane*
+is one pool of this node's workers, with the tasks that wait for it, and the cluster has one *session* for each live
+node.
 
 Offers travel in the node's heartbeats. An offer that is new, or has become more urgent by over OLDER_MS (1 s),
-causes a heartbeat at once. The others hear of an offer's end only with the next regular heartbeat, unless the node
-notices the end when it answers a request for a loan. So a cluster in which no task waits sends nothing more than
-its heartbeats, and neither does one in which all nodes have a steady backlog.
+causes a heartbeat at once. An offer's end causes none, unless the node notices the end when it answers a request
+for a loan. So a cluster in which no task waits sends nothing more than its heartbeats, and usually neither does one
+in which all nodes have a steady backlog.
 
 A handler's tasks count as *short* if they run for less than 50 ms on average, and as *long* above 100 ms. In
 between they usually keep their class (node/coordinator/scheduling/learned_classes.py). They are also long if they

@@ -43,7 +43,7 @@ from oncekeeper.raft.ledger.answers import Answered, Outcome, Span
 from oncekeeper.raft.ledger.commands import Admit, Result
 from oncekeeper.raft.ledger.value_table import PERMITS_MAX, SUBMITS_SINCE, VALUES_SINCE
 
-TASKS_MAX = 4_096  # how many tasks ask for a permit in one proposal
+TASKS_MAX = 4_096  # the most tasks that ask for a permit in one proposal
 COMMANDS_MAX = 500  # once a proposal has so many Admit commands, no further group adds any
 PAUSED_PERMITS_MAX = PERMITS_MAX // 2
 """While the ledger has this many permits in all (half of its maximum), tasks of paused queues get no new ones. Such
@@ -95,7 +95,7 @@ class Admitting(msgspec.Struct):
 
     def command(self, ledger: LedgerReads, wall_ms: int, expires_ms: int) -> Admit:
         """Returns the Admit. ``expires_ms``: how long a task may wait before it is cancelled; 0: for ever. With
-        ``unique``, the ledger merges no task into one that will expire without a run."""
+        ``unique``, the ledger merges no task into one that has expired, or will before its retry is due."""
         pieces = self.pieces
         offsets = tuple([offset for offset, _ in self.tasks])
         keys = b"".join([self.lines[offset].key for offset, _ in self.tasks])
@@ -156,10 +156,10 @@ class Admissions:
     _settings: ValueSettings
     _ledger: LedgerReads
     _lines: ValueLines
-    """The lines of this node's partitions. Its ``ready`` lists those whose first task would get a permit."""
+    """The lines of this node's partitions. Its ``ready`` lists those whose first task waits to ask."""
     _cache: ValueCache
     """Decides which lines stay in memory. Its ``examine`` goes through the lines that have changed (``_lines.wake``
-    marks them). It adds a line to ``_lines.ready`` if its next task is in memory and may get a permit."""
+    marks them). It adds a line to ``_lines.ready`` only if its next task is in memory and may get a permit."""
 
     rest_ms: int | None = None
     """After the ledger has refused a whole request: until when no other is made (monotonic clock). None: there is

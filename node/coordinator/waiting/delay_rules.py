@@ -12,9 +12,9 @@ and each node that reads such a message hands it on. If the store has a row for 
 A task that is due within HAND_ON_MS of its submit usually waits in memory. When its time has come, the node asks
 the store whether somebody has rescheduled it (node/coordinator/waiting/row_look_ups.py).
 
-A delayed task always goes to the store if its message has no submit time, or if it must keep an *order* (``per``
-with ``ordered`` or ``debounce``, as among one customer's tasks). Later tasks of that order may pass it only while
-it is not due, and the node learns that from the store. A *debounce* is a wait in which a newer task may replace the
+A delayed task also goes to the store if its message has no submit time, or names an *order* (``per`` with
+``ordered`` or ``debounce``, as among one customer's tasks). Later tasks of that order may pass it only while it is
+not due, and the node learns that from the store. A *debounce* is a wait in which a newer task may replace the
 waiting one.
 
 In one more case a task goes to the store, however short its delay is: its handler keeps an order, and it was
@@ -43,8 +43,7 @@ The bound is far above HAND_ON_MS, because the store knows only the wall clock. 
 when the retry was written, the retry runs an hour late, although the ledger (the cluster's replicated record of
 tasks), which has its own clock, would allow it. In memory a retry waits by the machine's monotonic clock, and so
 avoids this. The price is that the position cannot pass it meanwhile. And a reschedule of such a retry is usually
-refused, because a reschedule changes only a row, which cannot end a wait in memory (node/operations/reschedule.py
-has the exceptions).
+refused, because a new time in a row cannot end a wait in memory (node/operations/reschedule.py has the exceptions).
 """
 DUE_LOOK_MS = 10_000
 """A task that waits in memory for its due time, or for a debounce or limit of ``per``, is looked at again after at
@@ -68,17 +67,18 @@ ledger has not seen yet. The task then waits EARLY_LOOK_MS longer, so that they 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
     """Whether the tasks of this message go to the store, whichever node reads them, and even if they are due by
-    then. The caller makes exceptions for tasks that have ended or came from the store, and for due tasks that are
-    so old that the ledger may have forgotten that they ran."""
+    then. ``_is_for_store`` in node/coordinator/intake.py makes exceptions, as for tasks that have ended or came
+    from the store. Another is a due task so old that the ledger may have forgotten its run, because a row with a
+    due time counts as proof that its task has not run."""
     return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
 
 
 def due_by_message(piece: TaskSlice) -> int:
     """Returns the due time in the message (wall clock), or 0 if the message does not decide when the piece may run.
 
-    For a piece from the store, only its row says when it is due. A copy that was appended to its queue when it was
-    due has waited already. That copy has a mark, for which ``is_delayed`` returns False. The messages of both may
-    still name a due time from before a reschedule.
+    For a piece from the store, its row says when it is due. A copy that was appended to its queue when it was due
+    has waited already. That copy has a mark, for which ``is_delayed`` returns False. The messages of both may still
+    name a due time from before a reschedule.
     """
     return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
 
@@ -87,8 +87,9 @@ def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
     """Returns the time (wall clock) from which these tasks' wait counts towards ``expires``, the longest wait
     before a task is cancelled. That is the submit or the due time, whichever is later; 0 if neither is known.
 
-    ``rescheduled_ms``: the due time that the ledger has kept from a reschedule; 0: none. It counts only if it is
-    later than that of the message. The ledger may have missed a further reschedule, and must not cancel early.
+    ``rescheduled_ms``: the due time that the ledger has kept from a reschedule, or the time of that reschedule if
+    it is later; 0: none. It counts only if it is later than that of the message. The ledger may have missed a
+    further reschedule, and must not cancel early.
 
     If the message has a due time, a later time in the row counts, too, because the ledger does not know of every
     reschedule: one may have been cut short, or be older than the ledger's memory. A row does not say why it has its
