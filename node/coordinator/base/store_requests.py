@@ -107,9 +107,9 @@ class LineWanted(msgspec.Struct, frozen=True, gc=False):
     offset: int  # tasks are wanted from this offset in the log on; ALL: none are, only reservations
     tasks_max: int
     end: int = 0
-    """The offset above all tasks that the line has had in memory; 0: it has had none. A reservation holds back only
-    later tasks. So reservations are wanted only up to this offset or to the last task that this load brings,
-    whichever is later, and never past a task that is left for the next load."""
+    """The offset above all tasks that the line in memory has listed; 0: it has listed none. A reservation holds
+    back only later tasks. So reservations are wanted at most up to this offset or to the last wanted task that the
+    store has, whichever is later."""
 
 
 class LoadLines(msgspec.Struct, frozen=True):
@@ -129,10 +129,10 @@ class LoadLines(msgspec.Struct, frozen=True):
     wanted. Before that soonest time, none of them is due, so none holds back the line's later tasks. Reservations
     that wait for other tasks or for a permit are all wanted."""
     holders: tuple[tuple[TaskId, int], ...] = ()
-    """Tasks that hold a permit but are not in the node's memory, and so may be blocking their value. None of them
-    still waits for a *debounce*, the time in which a newer task may replace it. The store looks for them by id, in
-    this partition. A row that waits in a line or for other tasks is always wanted; one that waits for a paused
-    queue or for room in memory never.
+    """Tasks that hold a permit, but that the node has not found in memory. They may be blocking their value. None
+    of them still waits for a *debounce*, the time in which a newer task may replace it. The store looks for them by
+    id, in this partition. A row that waits in a line or for other tasks is always wanted; one that waits for a
+    paused queue or for room in memory never.
 
     A row that waits for a time is wanted only if it is due by the time beside the id (wall clock). The node then
     makes the row due at once. The time beside the id is:
@@ -141,11 +141,11 @@ class LoadLines(msgspec.Struct, frozen=True):
       retry after a failure: ALL. No person can postpone a task between its permit and its first attempt. So a node
       chose the row's time, perhaps by a wrong clock, or by a longer debounce that a deploy has since shortened.
     - For such a retry with ``debounce``: the debounce's end as the permit records it (``Permit.due_ms``), but later
-      by 100 ms, because rows' times are rounded up. A short retry delay is not written to the store, so the row may
-      still be due at the debounce's end. That end is computed from submit times, so a submitter's wrong clock can
-      have put it in the future. A later time is the retry's own, or a person's choice, and must stay.
+      by 100 ms, because a row's time may be rounded up. A short retry delay is not written to the store, so the row
+      may still be due at the debounce's end. That end is computed from submit times, so a submitter's wrong clock
+      can have put it in the future. A later time may be the retry's own, or a person's choice, and must stay.
     - For all other tasks: 100, because they have no debounce, so ``Permit.due_ms`` is 0. No real time is so early,
-      so their rows are left to wait. A person or a retry's delay has chosen their time."""
+      so their rows are left to wait. A person or a retry's delay may have chosen their time."""
 
 
 class LinesLoaded(msgspec.Struct, frozen=True):
@@ -238,8 +238,8 @@ class LookUp(msgspec.Struct, frozen=True):
     in the order of their offsets (node/coordinator/waiting/second_copies.py)."""
     is_wide: bool = False
     """With ``by_id``: search the queue's other partitions in the log, too. Set for tasks with idempotency keys
-    whose partition may have been chosen by ``per`` or by another producer, and not by the key. Once the node has
-    found any such task in the queue, it searches there for all tasks with keys, even if this is False
+    whose partition may have been chosen by ``per`` or by another producer, and not by the key. If this is
+    False, the node may search there all the same, because the queue has other such tasks
     (node/effects/key_probes.py)."""
 
 

@@ -155,9 +155,9 @@ class FairQueues:
         are passed."""
         self._numbers = itertools.count()
         """Gives out the second part of a sort key, which orders the pieces that come in the same millisecond. Under
-        a limit (``since_ms`` of ``push``), keys are compared between nodes, where this counter means nothing. The
-        second part of such a key is the piece's first task id if ids are numbers, or else the piece's offset in the
-        log."""
+        a limit (``since_ms`` of ``push``), keys are compared between nodes, where this counter means nothing. So
+        a key that is made from ``since_ms`` has the piece's first task id instead if ids are numbers, or else the
+        piece's offset in the log."""
 
     def __bool__(self) -> bool:
         """False means that no task waits here. True does not prove that one does, because ``_queues`` keeps some
@@ -167,7 +167,7 @@ class FairQueues:
     def push(
         self, piece: TaskSlice, handler: str, now_ms: int, priority: int = 0, since_ms: int | None = None
     ) -> None:
-        """Adds the piece to its stream. A piece that comes back before it ran gets its old place again.
+        """Adds the piece to its stream. A piece that comes back with its sort key gets its old place again.
 
         ``since_ms`` is given only under a limit: the time since which the piece is ready, by the clock of
         ``now_ms``. ``handler``: the name under which it is queued. All handlers that this node has never known
@@ -275,8 +275,7 @@ class FairQueues:
             # The piece takes the credit along, so that ``push`` can restore it if the piece comes back.
             piece.overtaking = msgspec.structs.astuple(stream.overtaking)
             # A piece that was lifted has used up its credit, and the next one must earn its own. A piece that was
-            # not lifted got its turn because no urgent task was waiting. Then the stream is not starving, and the
-            # counting ends.
+            # not lifted got its turn without help. Then the stream is not starving, and the counting ends.
             stream.overtaking = (
                 stream.overtaking.after(slot_time) if level_of(sort_key) > stream.level else None
             )

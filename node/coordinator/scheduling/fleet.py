@@ -98,8 +98,8 @@ class Fleet:
         self.workers: dict[int, RemoteWorker] = {}
         """The workers that this node reaches, by their leases."""
         self.by_queue: Counter[str] = Counter()
-        """By queue: how many tasks this node has claimed or is claiming for remote workers, and has not got back
-        yet. The node's status counts them as running."""
+        """By queue: for how many tasks this node has a seat, because it is borrowing or claiming them, or awaits
+        their result. The node's status counts them as running."""
         self.has_news = False
         """Whether the result of ``load`` may have changed since the other nodes were told it. The coordinator
         resets this when it tells them."""

@@ -82,8 +82,8 @@ class Lanes:
         self._computing: set[str] = set()
         """The handlers that were moved to the lane COMPUTING."""
         self.round_trip = RoundTrip()
-        """How long the ledger usually takes to answer a claim. A lane claims enough short tasks ahead to keep its
-        workers busy for at least twice that long."""
+        """How long the ledger usually takes to answer a claim. The longer that is, the more short tasks a lane may
+        claim ahead (``Lane.room``)."""
         self.counts = StreamCounts()
         """How many tasks wait in all lanes. They are counted by partition, and by the group that shares one bound
         on memory: (queue, handler, the priority given at the submit, whether they are delayed)."""

@@ -82,10 +82,11 @@ class TaskTimes:
         self.run = Average()
         """From a task's start to its end."""
         self.computed = Average()
-        """The processor time of a task. Workers measure it only for a sample of the tasks."""
+        """The processor time of a task. Tasks on threads are only sampled."""
         self.memory_bytes = -1
-        """The most by which one task has made its worker's process grow; -1: not measured. If tasks run side by
-        side, each counts with an equal share of the growth (worker/room.py). It is only shown to people."""
+        """The most by which one task has made its worker's process grow; -1: not measured. Tasks that run side
+        by side count with equal shares of the growth, and only if all are of this handler (worker/room.py). It is
+        only shown to people."""
 
     def length(self, before: str) -> str:
         """Returns SHORT, LONG or UNKNOWN, by the measured times. ``before``: the present class, which stays if the
