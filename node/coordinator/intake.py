@@ -4,7 +4,7 @@ I/O).
 ``sort`` routes each piece by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
 it: it has ended, it is in doubt, it waits for a time, or it is due. node/coordinator/line_up.py queues those that
 are due for a *claim*, the ledger's grant to run them. A piece that has waited, or that the ledger has refused,
-comes ``back`` and is sorted again. So are waiting pieces when handlers, workers or pauses change. A *guest* (a task
+comes ``back`` and is sorted again. So are some waiting pieces when handlers or workers change. A *guest* (a task
 that another node has lent) is forgotten instead, because the lending node still has it.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. The *store* is a table beside
@@ -50,10 +50,10 @@ STORES_PAUSED = 2
 version do not know how to get them back."""
 _NOT_FINAL = (Outcome.DEAD, Outcome.CANCELLED, Outcome.MERGED)
 """The position may pass a task with one of these outcomes. But a person may have retried a dead or cancelled task,
-which a lagging replica does not show. So the node believes them only after a Confirm.
+which a lagging replica does not show. So the node believes its replica about them only after a Confirm.
 
-MERGED: another task runs in its place. Nobody can retry a merged task, but it is cancelled if that other one fails,
-and can be retried then."""
+MERGED: another task runs in its place. Nobody can retry a merged task, but it is cancelled if that other one fails
+for good, and can be retried then."""
 _ENDED = (Outcome.EXECUTED, *_NOT_FINAL)
 """The outcomes of tasks that have ended, for good or not."""
 
@@ -82,11 +82,11 @@ class Intake:
         """Finds second submits of a task that has not been claimed yet, in logs that store every submit."""
         self._later_submits = state.later_submits
         """Decides what becomes of a further submit of an id that was claimed already. It compares that submit with
-        the first, by a checksum in the ledger or else by a search of the log. If they are equal, the task goes on,
-        and the ledger lets only one of them run. If only their options differ, it is skipped. With another handler
-        or other arguments it becomes a dead letter, unless its submitter accepts such conflicts. It may also become
-        one if the first submit cannot be found. Even a log that refuses repeated keys needs this, because a
-        producer other than Oncekeeper's client may have chosen an id that is taken."""
+        the first, by a checksum in the ledger or else by a search of the log. If they are equal, only one of them
+        runs. If only their options differ, it is skipped. With another handler or other arguments it becomes a dead
+        letter, unless its submitter accepts such conflicts. It may also become one if the first submit cannot be
+        found. Even a log that refuses repeated keys needs this, because a producer other than Oncekeeper's client
+        may have chosen an id that is taken."""
         self._gate = state.gate  # is told which limits of rate and concurrency the handlers declare
         self._backlog = state.backlog  # decides which ready tasks stay in memory
         self._confirmations = state.confirmations  # the pieces that wait for a Confirm
@@ -305,9 +305,9 @@ class Intake:
                 look_ms = -(-due_ms // EARLY_LOOK_MS) * EARLY_LOOK_MS
                 self._partitions.wait(piece, look_ms, Outcome.EARLY)
             case Outcome.HELD if span.detail in self._state.fleet.workers:
-                # A remote worker that this node reaches has the claim (``span.detail``). Perhaps no node waits for
-                # its report any more, and then the task would never be settled. This node asks the worker for a
-                # report on each piece in ``orphans``.
+                # A remote worker that this node reaches has the claim (``span.detail`` is its number). Perhaps no
+                # node waits for its report any more, and then the task would never be settled. This node asks the
+                # worker for a report on each piece in ``orphans``.
                 piece.enter(SliceState.HELD)
                 self._state.orphans.append(piece)
             case _:  # claimed by a node or an unreachable worker, or an outcome that may change soon
@@ -349,7 +349,7 @@ class Intake:
                     self._store_writer.until_executed(some, before, self._partitions.may_have_run(some))
                     continue
                 if before.failed is not None and some.batch.if_fails != "run":
-                    yield some  # it will be cancelled, and needs no turn
+                    yield some  # it will not start, so it needs no turn
                     continue
             for part, _ in self._lines.enter(some, rule):
                 part.enter(SliceState.SORTING)
@@ -363,10 +363,10 @@ class Intake:
         )
 
     def _is_held(self, piece: TaskSlice) -> bool:
-        """Whether the ledger refuses the tasks only because of a *hold*, which a reschedule sets while it works.
-        Unlike a retry's delay, a hold is no reason to go to the store, however long it is. The reschedule takes a
-        row as proof that a task is still delayed. So if a task that already waits in its queue for a worker got a
-        row, the reschedule would wrongly delay it."""
+        """Whether only a reschedule before their first claim keeps the tasks waiting: by its new time, or by the
+        *hold* that it sets while it works. Unlike a retry's delay, that is no reason to go to the store, however
+        long it is. A reschedule takes a row as proof that a task is still delayed. So if a task that already waits
+        in its queue for a worker got a row, the reschedule would wrongly delay it."""
         if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
             # Neither a row nor its message delays the task (``is_delayed``). But the ledger has a due time for it
             # that is over a minute away, as after two reschedules that overlapped. So it is delayed again, and

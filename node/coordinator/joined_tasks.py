@@ -132,8 +132,8 @@ def join(
                 found.append(piece)
                 continue
             window_ms = max(WINDOW_MS, (wall_ms - stored_ms) // AGE_PART)
-            # A writer of the log reads the clock first, and may then have to wait for its turn. So a later entry
-            # may have a slightly earlier time.
+            # In some logs, a writer reads the clock first, and may then wait for its turn. So a later entry may
+            # have a slightly earlier time.
             group = groups[alike] = _Group({}, stored_ms - WINDOW_MS, stored_ms + window_ms)
             found.append(group)
         group.members[task_id] = piece

@@ -92,7 +92,7 @@ class Lender:
     def _take(self, wish: Wish) -> Iterator[TaskSlice]:
         """Takes the tasks to lend out of their lane, in their order. With ``wish.waited_ms``, only those that have
         waited at least so long. The wait counts from ``sort_key[0]``: the time since which a task is ready
-        (monotonic clock), minus a huge amount for each level of priority."""
+        (monotonic clock), minus a huge amount for each level of urgency, as from a priority."""
         now_ms = self._state.now_ms
         count = wish.count
         room = LOAN_BYTES_MAX
@@ -122,7 +122,7 @@ class Lender:
     def _may_lend(self, piece: TaskSlice) -> bool:
         """A task may be so old that the ledger has forgotten whether it ran. Then this node does not start it, but
         puts it *in doubt*: it waits until a person or the handler's option ``on_doubt`` decides whether it runs. A
-        borrower could not see that the task is so old, so such tasks are not lent."""
+        borrower might not see that the task is so old, so such tasks are not lent."""
         if self._state.partitions.may_have_run(piece):
             return False
         # A delayed task may be rescheduled while it is lent. Before ledger version STEERING_SINCE, only the table
@@ -150,9 +150,9 @@ class Lender:
         # answer (``answer_ms``: how long its slowest recent answers took). After that, unclaimed tasks are taken
         # back.
         is_early = state.now_ms < lent.ms + LOAN_MS + ANSWER_TIME_FACTOR * state.gate.answer_ms
-        # With HELD, ``span.detail`` names the node or remote worker that has the claim. If that is a remote worker
-        # that this node reaches, the ``else`` branch takes the task back. This node then asks that worker for its
-        # report, because the borrower may be gone.
+        # With HELD, ``span.detail`` is the number under which the claim's holder is registered in the ledger. If
+        # that is a remote worker that this node reaches, the ``else`` branch takes the task back. This node then
+        # asks that worker for its report, because the borrower may be gone.
         if span.outcome is Outcome.HELD and span.detail not in state.fleet.workers:
             piece.enter(SliceState.HELD)
             self._follow(piece, lent)
@@ -161,11 +161,10 @@ class Lender:
         elif span.outcome is Outcome.EXECUTED:
             self._intake.sort_now((piece,))
         else:
-            # The tasks come back. ``sort_key`` is their place among the waiting tasks. Tasks that nobody has
-            # claimed (NEW) keep it, and all others lose it, as they do when they run here. A retry that is due is
-            # NEW, too, but loses its place, even if it failed before the loan. A piece has only one place, so one
-            # retry costs all its tasks theirs. ``retries`` returns pairs of (how many tasks, whether their last
-            # attempt has failed).
+            # The tasks come back. ``sort_key`` is their place among the waiting tasks. NEW tasks keep it, and all
+            # others lose it. A retry that is due is NEW, too, but loses its place, even if it failed before the
+            # loan. A piece has only one place, so one retry costs all its tasks theirs. ``retries`` returns pairs
+            # of (how many tasks, whether their last attempt has failed without ever being in doubt).
             if span.outcome is not Outcome.NEW or any(each for _, each in self._ledger.retries(piece.ids)):
                 piece.sort_key = None
             self._take_back(piece, lent)

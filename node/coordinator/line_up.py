@@ -13,16 +13,16 @@ pass:
 
 Long waits are spent in the *store*, a table of waiting tasks beside the log; ``piece.row`` is set for tasks that
 came from there. A *Confirm* waits until our replica of the ledger is up to date; ``piece.is_sure`` is set after it.
-After a wait, node/coordinator/intake.py looks the piece up in the ledger anew. But one that has just got its permit
-goes straight to step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run`` is true (see
-below).
+After a wait, node/coordinator/intake.py usually looks the piece up in the ledger anew. One that has just got its
+permit goes straight to step 3 (``add_free``), unless it has ``unique`` or ``debounce``, or ``may_have_run`` is true
+(see below).
 
 ``add`` drops a *guest* (a task that another node has lent), because its owner has it, too. A node that does not
 serve a task's queue *forwards* it: it appends a copy to a partition whose owner does. A *proposal* is the commands
 that a node sends to the ledger together.
 
 ``may_have_run`` says that tasks are so old that the ledger may have forgotten their run. It forgets a run only if
-the task has an idempotency key or a random id.
+the task's id is no number, as with an idempotency key.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from oncekeeper.raft.ledger.value_table import RATE_LOOK_MS_MAX
 from oncekeeper.runs.names import MESSAGE
 
 RETRY_LOOK_MS = 20_000
-"""If a limit of its value holds a retry back for over a minute, the retry waits in the store. It comes back after
-this time at the latest, because a deploy may change that limit. The node cannot fetch it early when the limit
-changes: its row looks like that of a task which a person has postponed, and which must keep its time."""
+"""If a limit of its value holds a retry back for over a minute, the retry waits in the store. If it has kept its
+permit, it is due after this time, because a deploy may change that limit. The node cannot fetch it early when the
+limit changes: its row looks like that of a task which a person has postponed, and which must keep its time."""
 UNCONFIRMED_MAX = 4_096
 """A task that another node may have forwarded waits for a Confirm before it enters its line
 (``_may_have_unseen_permit``). If this many tasks wait for the next Confirm already, it enters at once. Reading goes

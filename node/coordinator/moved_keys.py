@@ -112,8 +112,8 @@ class MovedKeys:
         return [[each for each in some if each.queue not in beside] for some in twins]
 
     def _before(self, task_id: TaskId, key: str, queues: Sequence[str], fence: int) -> Iterator[Twin]:
-        """Yields the twins that have begun or ended before the task's claim. A later twin need not hold this task
-        back: it is checked when its own claim is granted, and then finds this task."""
+        """Yields the twins that have ended, have had an attempt, or were claimed before the task. A later twin need
+        not hold this task back: it is checked when its own claim is granted, and then finds this task."""
         if not key or isinstance(task_id, int):
             return
         for queue in queues:

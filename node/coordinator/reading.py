@@ -76,17 +76,17 @@ class Reading:
                 stored_ms = item.stored_ms  # when the log got the tasks (wall clock); 0: unknown
                 if 0 < stored_ms < old_ms:
                     # The ledger may forget the 16-byte ids (hashed idempotency keys, or random) of executed tasks
-                    # after ``kept_ms``, so it cannot tell whether these tasks have run. ``kept_ms`` is 0 if it has
-                    # forgotten none yet. Up to this place in the log, a due task with such an id is put in doubt,
-                    # and not run, if the ledger does not know it.
+                    # after ``kept_ms``, so it cannot tell whether these tasks have run. ``kept_ms`` is 0 while the
+                    # ledger is too young to have forgotten any. Up to this place in the log, a due task with such
+                    # an id is put in doubt, and not run, if the ledger does not know it.
                     self._partitions.distrust_up_to(item)
             else:
                 batch = batch_of(item)
                 stored_ms = 0
             piece = TaskSlice(event.partition, event.epoch, item.base, batch, 0, len(batch.bodies))
-            # If a queue or handler has a limit of rate or concurrency, the task that has waited longest goes
-            # first. The wait counts from when the log got it, or from its due time if that is later (wall clock).
-            # Not from its submit: if a person retries a dead task, it is appended anew with the old submit time.
+            # If a queue or handler has a limit of rate or concurrency, equally urgent tasks go by their wait.
+            # It counts from when the log got the task, or from its due time if that is later (wall clock). Not from
+            # its submit: if a person retries a dead task, it is appended anew with the old submit time.
             piece.ready_ms = stored_ms if stored_ms > batch.due_ms else batch.due_ms
             piece.weight = weight_of(batch)
             if pieces and batch.after.is_same(pieces[-1].batch.ids):

@@ -163,7 +163,7 @@ class CoordinatorState:
             self.lanes.rule_of,
             self.strays,
             # A deploy may change ``per``, or the name in ``ordered="name"``. The same customer then counts
-            # as a new value. This holds its line back while a task still has a permit under the former rule.
+            # as a new value. This holds an ordered line back while a task has a permit under the former rule.
             FormerTurns(ledger),
         )
         """The tasks that wait for a permit. A value has a line in each partition that has such tasks of it. These
@@ -205,7 +205,7 @@ class CoordinatorState:
         not, it becomes a dead letter."""
         self.claimed_ids = ClaimedIds()
         """The ids that this node is claiming or has claimed, until the claim is refused or settled. So a task that
-        is in the log twice is claimed only once."""
+        is in the log twice is not claimed twice at once."""
         self.working = Working(self.numbers)
         """The tasks that were handed to workers to run, or taken from ``orphans``, and for which the worker's
         report has not come yet."""
