@@ -2,10 +2,10 @@
 
 The task log may have several submits of one id, with different arguments, and only one of them may run. A
 *fingerprint* is a checksum of a submit. The commands ``Claim`` and ``Admit`` ask the *ledger* (the replicated
-record of tasks) to let a task run. The first of them that has a fingerprint *binds* the id to it, even if a limit
-then refuses the task. The ledger refuses that id to a command with another fingerprint. The binding ends when the
-task is executed or the ledger forgets it. Until then, only a retry of a dead or cancelled task binds the id
-anew."""
+record of tasks) to let a task run. The first of them that has a fingerprint for a new or waiting task *binds* its
+id, even if a limit then refuses the task. The ledger refuses that id to a command with another fingerprint. The
+binding ends when the task is executed or the ledger forgets it. Until then, only a retry of a dead or cancelled
+task binds the id anew."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def bind(
 
     ``fingerprints`` has one for each id, or is one of two special values. ``()``: the node that sent the command
     has computed none, so only the unbound ids may go on; ``b""`` says the same of a single id. None: nothing is
-    compared, and all may go on, as when the task log has only one submit of each id."""
+    compared, and all may go on, as for idempotency keys in a task log that drops repeated submits."""
     firsts = state.firsts
     count = len(ids)
     if fingerprints is None or state.version < FIRSTS_SINCE:
@@ -73,8 +73,8 @@ def bind_all_new(state: LedgerState, ids: Ids, fingerprints: tuple[bytes, ...] |
 def parked_submits(state: LedgerState, command: Revive, count: int) -> dict[TaskId, tuple[bytes, int]]:
     """For a person's retry (``Revive``): returns, by task id, the fingerprint of the message that the retry has
     stored (*parked*), and the time before which the task must not start (wall clock; 0: at once). Empty if the
-    command has no fingerprints. A node sends them only if the task log does not drop repeated submits of an id, as
-    with Kafka."""
+    command has no fingerprints. A node sends them only if the task log has no index of ids, like Kafka, which
+    keeps repeated submits."""
     if state.version < FIRSTS_SINCE or not command.fingerprints:
         return {}
     check_fingerprints(state, command.fingerprints, count)

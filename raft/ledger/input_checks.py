@@ -1,5 +1,5 @@
-"""Checks the numbers, names and texts in a command, before the *ledger* (the cluster's replicated state) changes
-anything for it."""
+"""Checks the numbers, names and texts in a command, before the *ledger* (the cluster's replicated state) carries
+it out."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ TEXT_BYTES_MAX = 4096
 
 
 class BadInput(Exception):
-    """A command breaks a rule, and will be answered ``Rejected``. Raised before anything was changed."""
+    """A command breaks a rule, and will be answered ``Rejected``. Raised before the command is carried out."""
 
 
 def reject(reason: str) -> NoReturn:

@@ -11,10 +11,10 @@ person decides whether it took effect. If it waits for a person, it is *held*. E
 holder can still decide it.
 
 In ``state.values``, "value" means something else: what a task has in the arguments that the option ``per`` names,
-such as one customer. Such a task can be claimed only while it has a *permit*, by which the tasks of a value are
-limited or ordered. With ``unique`` or ``debounce``, tasks are *merged* into a *lead*, which runs in their place.
-The merged tasks refer to their lead by a number, the field ``merge`` of the lead's permit. A permit is *open* while
-further tasks are merged into its task.
+such as one customer. Such a task needs a *permit* to run, by which the tasks of a value are limited or ordered.
+With ``unique`` or ``debounce``, tasks are *merged* into a *lead*, which runs in their place. The merged tasks refer
+to their lead by a number, the field ``merge`` of the lead's permit. A permit is *open* while further tasks are
+merged into its task.
 """
 
 from __future__ import annotations

@@ -26,10 +26,10 @@ from oncekeeper.raft.ledger.versions import NEW_COMMANDS
 
 DAY_MS = 86_400_000
 KEEP_MS_MIN = 7 * DAY_MS
-"""The shortest time that a node may wish. It leaves a wide margin for two things that take up to a day each. First,
+"""The shortest time that a node may wish. It leaves a wide margin for two things that take about a day each. First,
 a node that takes over a partition of the task log reads it again from its last saved position. That position may be
 a day old, because a task there was still waiting. The node must still recognise the executed tasks that it reads.
-Second, the leader may need a day to go through all waiting tasks, and renew the keys that they wait for."""
+Second, the leader may need a day to notice a waiting task, and renew the keys that it waits for."""
 KEEP_MS_MAX = 3650 * DAY_MS
 _SHRINK_MS = 5 * DAY_MS
 """The time in force shrinks exponentially, with this time constant: by 18 % a day. A key is due for renewal when

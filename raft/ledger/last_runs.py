@@ -7,11 +7,11 @@ retried it. Then it counts as executed without a run, because a run with its old
 task's work.
 
 To notice that, the ledger must know the value's last run, but it cannot remember that of all values. So it keeps
-two lists. One has the values for which a late task is *expected*: a task with a permit has failed or was cancelled,
-so a person may retry it; or a node has reported that a task is perhaps overtaking an older one that still waits.
-The other list has the values that have run most recently. It covers the retry of a task that was cancelled before
-it asked for a permit. The ledger cannot expect such a task, because it learns a task's value only from that
-request.
+two lists. One has the values for which a late task is *expected*: a task with a permit has failed for good or was
+cancelled, so a person may retry it; or a node has reported that a task is perhaps overtaking an older one that
+still waits. The other list has the values that have run most recently. It covers the retry of a task that was
+cancelled before it asked for a permit. The ledger cannot expect such a task, because it learns a task's value only
+from that request.
 """
 
 from __future__ import annotations

@@ -13,14 +13,14 @@ Cheriton, Leases, SOSP 1989, for the sessions; Kleppmann, How to do distributed 
 a fence).
 
 What can go wrong: Bytes or commands that break a rule are answered ``Rejected`` and not carried out. An id that a
-command cannot act on gets an outcome that names the id's state. A broken invariant raises ``LedgerCorrupt``, and
-the node must stop. A node whose program is too old for this ledger must stop too (``NewerLedger``). ``apply``
-raises nothing else.
+command cannot act on gets an outcome that says why. A broken invariant raises ``LedgerCorrupt``, and the node must
+stop. A node whose program is too old for this ledger must stop too (``NewerLedger``). ``apply`` raises nothing
+else.
 
 ``apply`` first looks up the *token* of a proposal: its proposer's id and its sequence number. A known token gets
 its first answers again, and changes nothing. So it is safe to repeat a proposal while its token is remembered
-(raft/ledger/tokens.py has the limits). ``_RULES`` names the function for each command. The state, and the functions
-that change it, are in raft/ledger/state.py.
+(raft/ledger/tokens.py has the limits). ``_RULES`` names the function for each command. The state is in
+raft/ledger/state.py.
 """
 
 from __future__ import annotations
@@ -83,8 +83,9 @@ _CHECKED = (
 version, index, time, next unallocated id and last session. Nodes of different releases compare the result, so the
 text must not change."""
 CHECKSUM_ITEMS_MAX = 4000
-"""A state is large if its tables together have more *items* than this: rows, each of which may stand for several
-consecutive ids. Its checksum then covers only its counts, because a digest of everything would hold up the node."""
+"""A state is large if the tables that ``checksum`` adds up have more *items* than this: rows, each of which may
+stand for several consecutive ids. Its checksum then covers only its counts, because a digest of everything would
+hold up the node."""
 CONTAINER_ITEMS = 32
 """Executed ids that are numbers are stored in blocks of 65,536. For CHECKSUM_ITEMS_MAX, one block counts as this
 many items, because hashing it may take as long as hashing so many rows."""
@@ -228,9 +229,10 @@ class Ledger(ScheduleReads):
     def freeze(self) -> Iterator[bytes]:
         """Returns a snapshot of the state as it is now, in pieces. Equal states give equal bytes.
 
-        The call itself only takes cheap copies or views of the largest tables (raft/ledger/snapshot.py). They are
-        encoded while the caller iterates, which takes time in proportion to the whole state. Another thread may do
-        that while entries are applied: later entries do not change the pieces."""
+        The call itself encodes most tables, but only takes copies or views of the largest
+        (raft/ledger/snapshot.py). Those are encoded while the caller iterates, which takes time in proportion to
+        the whole state. Another thread may do that while entries are applied: later entries do not change the
+        pieces."""
         return freeze(self._state).sealed()
 
     def load(self, data: bytes | memoryview | ByteReader) -> Callable[[], None]:
@@ -284,8 +286,8 @@ class Ledger(ScheduleReads):
         return digest
 
     def checksum(self) -> bytes:
-        """Returns a digest that takes some milliseconds at most, so that nodes can compare their ledgers often.
-        If the checksums differ, a node stops unless a majority of the nodes has the same checksum as it has
+        """Returns a quick digest, so that nodes can compare their ledgers often. If the checksums differ, a node
+        stops unless a majority of the nodes has the same checksum as it has
         (node/session/ledger_comparison.py).
 
         For a small state it is ``digest``. For a large one (CHECKSUM_ITEMS_MAX) it covers only numbers, such as the

@@ -75,8 +75,8 @@ class Limit(msgspec.Struct, frozen=True, array_like=True):
     """Only for a queue: so many slots (places for one task) are kept for it in each pool of workers of each node,
     and on each remote worker that serves the queue; 0: none. Only *long* tasks of other queues must leave them
     free: those whose handler is declared long, or was not measured as short. There are two exceptions. Long tasks
-    may use one slot even if all are reserved. And a handler that is not measured yet may try one task in a reserved
-    slot, if at least one other slot of the pool has no long task."""
+    may use one slot even if all are reserved. And on a node, a handler that is not measured yet may try one task in
+    a reserved slot, if at least one other slot of the pool has no long task."""
     owner: str = "hand"
     """Where the limit comes from. "code": the application declares it. "hand": a person has set it, and the code
     cannot replace it."""
@@ -153,7 +153,7 @@ class LimitTable:
 
     def __init__(self) -> None:
         self.revision = 0
-        """The index of the last Raft entry that changed a ``Limit``, even just its weight; 0: none has."""
+        """The index of the last Raft entry that called ``put``, even just for a new weight; 0: none has."""
         self.by_scope: dict[str, Limit] = {}
         """The limit of each scope that has one."""
         self.usage: dict[str, Usage] = {}

@@ -6,8 +6,8 @@ the task has taken effect.
 
 A *notice* is a task that tells the application's hook ``on_dead`` of a *dead letter*, a task that has failed for
 good. A node stores the notice before it reports the task to the ledger as dead. If the node dies in between, the
-task is claimed again under a new fence, and may fail again, which makes a second notice. So a notice's idempotency
-key has the lower of two fences: that of the node's own claim, and the one in this table, if any
+task may be claimed under a new fence, and fail again, which makes a second notice. So a notice's idempotency key
+has the lower of two fences: that of the node's own claim, and the one in this table, if any
 (node/coordinator/dead_letters.py). Both notices then have the same key, and the application is told once.
 
 A person's retry, or a recovery from a backup, may *revive* a dead or cancelled task. That removes the fence,

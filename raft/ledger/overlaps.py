@@ -61,8 +61,8 @@ def holds_back(state: LedgerState, overlap: Overlap) -> bool:
 def leave_out(state: LedgerState, name: str, overlap: Overlap, at_ms: int) -> None:
     """Counts the firing that was due at ``at_ms`` (wall clock) as left out, and notes the task that was in its way
     (``behind``). ``skipped`` counts all left-out firings of the schedule. ``in_a_row`` counts only the present
-    streak, which ends when a task is fired or the rule is changed. ``held_since_ms`` is when that streak began, by
-    the ledger's own clock."""
+    streak, which ends when a task is fired, the rule is changed or the schedule is deleted. ``held_since_ms`` is
+    when that streak began, by the ledger's own clock."""
     state.overlaps[name] = replace(
         overlap,
         in_a_row=overlap.in_a_row + 1,
