@@ -1,11 +1,11 @@
 """Scans the log's store for waiting tasks that have no due time, such as those of a resumed queue (no I/O).
 
-The store is a table beside the log, sorted by due time. Each *row* has some waiting tasks of one partition. The
-rows of a paused queue have no real due time, but a very large number that stands for the queue (``when_resumed`` in
-oncekeeper/log/delay_port.py), so the rows of one queue lie beside each other. Tasks that were stored only for lack
-of room in memory have that number, too. A scan goes through all such rows of a partition, page by page, and leaves
-out the queues that are paused: their rows are not even read, however many there are. A queue also counts as paused
-if this node has found no node that serves it.
+The store is a table beside the log, sorted by due time. Each *row* has some waiting tasks of one partition. Rows
+that wait for a paused queue have no real due time, but a very large number that stands for the queue
+(``when_resumed`` in oncekeeper/log/delay_port.py), so they lie beside each other. Tasks that were stored only for
+lack of room in memory have that number, too. A scan goes through all such rows of a partition, page by page, and
+leaves out the queues that are paused: their rows are not even read, however many there are. A queue also counts as
+paused if this node has found no node that serves it.
 
 A partition is scanned when this node gets it, when a queue was paused or resumed, and again at intervals, because a
 write of the partition's former owner may reach the store late. A scan also finds the tasks that wait for other

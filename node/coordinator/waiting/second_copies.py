@@ -81,7 +81,7 @@ class _Read:
         """Notes the piece's tasks as first copies, unless an earlier one is noted.
 
         A delayed task may be appended to the log again once it is due, and is then marked ENQUEUED. The earlier
-        copy has then left the store, so the new one always counts as first."""
+        copy then leaves the store, so the new one always counts as first."""
         is_enqueued = piece.batch.then == ENQUEUED
         is_compared = is_keyed(piece) or not has_own_number(piece.batch)
         fingerprints = piece.fingerprints if is_compared else []
@@ -290,7 +290,7 @@ class SecondCopies:
         return divided(piece, in_spans(fates))
 
     def _is_untouched(self, task_id: TaskId) -> bool:
-        # ``bound`` has an id once a node has asked to run the task, or has asked for its turn under ``per``.
+        # If ``bound`` has the id, somebody has asked to run the task, or for its turn under ``per``.
         if task_id in self._ledger.firsts.bound:
             return False
         standing = self._ledger.describe(task_id)

@@ -81,8 +81,8 @@ class FirstOfValue(NamedTuple):
 
     submitted_ms: int  # as in ``_Neighbours``
     serial: int
-    """Breaks ties of ``submitted_ms``. It is taken from the task's id, and grows with each submit of one program,
-    if that program's ids are all numbers or all random. For a task with an idempotency key, it is arbitrary."""
+    """Breaks ties of ``submitted_ms``. It is taken from the task's id, and grows with each submit of one client,
+    if that client's ids are all numbers or all random. For a task with an idempotency key, it is arbitrary."""
     partition: int
     offset: int
     id: TaskId

@@ -12,11 +12,11 @@ it may have strays, by the ledger's own clock. A node that knows of a stray keep
 does not expire, however long the stray waits.
 
 A deploy that changes an order's name or ``per`` makes strays of all its waiting tasks, and perhaps no node reads
-any of them: they may be in the *store* (a table of waiting tasks, which a node reads only when their wait may be
-over), or with a node that still has the old code. So with each note, a node also tells the ledger the rules of that
-order's handlers in its own code. A node that finds other rules there than its own acts as if it had met a stray.
-While nodes differ in their code, they thus keep each other searching. If a deploy removes an order, the nodes note
-that, too: the tasks that are submitted then are strays when the order comes back.
+any of them: they may be in the *store* (a table of waiting tasks, where they usually stay unread until their wait
+may be over), or with a node that still has the old code. So with each note, a node also tells the ledger the rules
+of that order's handlers in its own code. A node that finds other rules there than its own acts as if it had met a
+stray. While nodes differ in these rules, they thus keep each other searching. If a deploy removes an order, the
+nodes note that, too: the tasks that are submitted then are strays when the order comes back.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class StrayNotes:
     _rules: dict[str, dict[str, str]] = field(factory=dict, init=False)
     """By the name of the order, and then of each of its handlers in this node's code: that handler's ``per`` and
     ``ordered`` (the order's name) as one text. The ledger's ``noted_rules`` has such a text for each handler, to
-    compare with. Other parts of a rule, such as limits, are left out, because a change of them makes no strays."""
+    compare with. Limits are left out, because a change of them makes no strays."""
     _unordered: set[str] = field(factory=set, init=False)
     """The names of this node's handlers that have no order. If the ledger still has a rule for one, a deploy has
     removed its order, and ``poll`` notes that."""

@@ -38,8 +38,8 @@ _Line = tuple[int, bytes]
 class _Check(NamedTuple):
     head: FirstOfValue
     reschedules: int
-    """How many reschedules the index had counted when the check began. The check ends when the due times of all
-    tasks before the head were read after the last of these reschedules, or the head no longer waits."""
+    """How many reschedules the index had counted when the check began. The check ends when the due times that
+    the head relies on were read after the last of these reschedules, or the head no longer waits."""
 
 
 @define(eq=False, slots=False)
@@ -64,9 +64,9 @@ class StrayTimes:
         return self._open
 
     def check(self, index: StrayIndex, key: bytes, head: FirstOfValue) -> bool:
-        """Returns whether the head may rely on the due times in the index. It may if the due times of all earlier
-        tasks of its value were read after the last reschedule. Otherwise this begins a check for the line, unless
-        one is open, and returns True only if an earlier check of this same head has ended (``_checked``)."""
+        """Returns whether the head may rely on the due times in the index. It may if those that it needs were read
+        after the last reschedule. Otherwise this begins a check for the line, unless one is open for this head, and
+        returns True only if an earlier check of this same head has ended (``_checked``)."""
         line = head.partition, key
         if not index.unsure_before(key, head, index.reschedules):
             return True
