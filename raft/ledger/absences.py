@@ -38,8 +38,8 @@ slower than the leader's by one part in this many (2 %). So the ledger waits tha
 task in doubt. The task is dead by then, unless the holder's whole machine is frozen."""
 
 Holder = Session | WorkerLease
-"""Both classes have the same three fields: ``session`` is the holder's number, ``node`` is the name of the node or
-remote worker, and ``incarnation`` grows each time that this node or worker registers anew."""
+"""In both classes, ``session`` is the holder's number, ``node`` is the name of the node or remote worker, and
+``incarnation`` grows each time that this node or worker registers anew."""
 
 
 def deadline_ms(holder: Holder, claim: OpenClaim) -> int:
@@ -96,7 +96,7 @@ def abandon(state: LedgerState, command: Abandon) -> Done | Gone:
 
 
 def close(state: LedgerState, holder: Holder, why: str) -> None:
-    """Closes a holder. Its open claims become suspects at once, whatever their grace. ``why`` is "left" if it has
+    """Closes a holder. Its open claims become suspects at once, whatever their grace. ``why`` is "left" if it was
     signed off, "lapsed" if it was silent, or "replaced" if it has registered anew. An absent holder that a person
     abandons counts as "lapsed", and so does an absent remote worker that registers anew: that request gets no new
     lease, so nothing replaces the old one (leases.py). "lapsed" and "replaced" differ only in what people are
@@ -123,7 +123,7 @@ def _unlist(state: LedgerState, holder: Holder) -> None:
 
     A session is also removed from two more tables. ``heard`` has its last ``Heartbeat`` command, which tells other
     nodes, for example, which queues the node serves and which versions of the ledger it knows. ``clocks`` has the
-    node's wall clock (ms) at that heartbeat, by which the leader notices a clock that has jumped."""
+    node's wall clock (ms) at that heartbeat. The leader compares these clocks before it moves a schedule back."""
     if isinstance(holder, Session):
         del state.sessions[holder.session], state.session_of[holder.node]
         state.heard.pop(holder.session, None)

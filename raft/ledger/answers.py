@@ -23,7 +23,7 @@ reschedule at a time may work on a task. That right is its *turn*, which has a n
 ``Admit`` asks for permits, and ``Revive`` lets a dead or cancelled task run again. ``Close`` gives up a dead letter
 for good. ``Enlist`` opens or renews a lease. With ``Lapse`` the leader reports a silent session, and with
 ``Abandon`` a person closes an absent holder, which puts its tasks in doubt. A command's *proposer* is its sender. A
-*read* asks what a claim would get, without a command.
+*read* asks for the state of ids, without a command.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Outcome(IntEnum):
     """To a Claim: nothing is granted, because the claiming session, or the lease for which it claims, is absent or
     closed. To a Settle (a holder's report on how its tasks ended): the holder is closed, and the task was a
     suspect. The report was taken as testimony, which may have ended the doubt."""
-    FENCED = 11  # the command is about another claim than the ledger has, or contradicts an earlier report
+    FENCED = 11  # the command is about another claim than the ledger has, or an earlier report on it stands
     SETTLED = 12
     """What the command asks for is done, now or by an earlier command. To an ``Admit``: the task has its permit. To
     a ``Hold``: fence = the reschedule's turn; 0 if the ``Hold`` takes no turn, as in a recovery from a backup."""
@@ -78,7 +78,7 @@ class Outcome(IntEnum):
     LIMITED = 15
     """A limit or the rule of ``per`` allows no more now, the task lacks a permit, or the node that claims does not
     know the latest change of the limits. detail = ms of ledger time to wait; 0: the ledger names no time."""
-    MERGED = 16  # the task never runs, and ends when the task that stands for it does. Version 6
+    MERGED = 16  # the task does not run, and ends with the task that stands for it. Version 6
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):

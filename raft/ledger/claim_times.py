@@ -5,7 +5,7 @@ can write a *mark* into a table of the user's database, in one transaction with 
 the task is lost, a missing mark proves "no effect", but only if the table has kept all marks since the attempt
 began. An attempt begins after its claim. So the claim's time can show that the table is old enough, even if the
 task was submitted before the table was made. Nodes rely on that only for a task's first attempt. After several
-attempts, the table must reach back to the submit.
+attempts, they use the time of the submit.
 
 A *note* is a fence with such a time. Snapshots of the replicated state lack the notes, so a node knows only the
 claims whose Raft entries it has applied itself.
@@ -25,7 +25,7 @@ one."""
 NOTES_MAX: Final = 8192
 """The most notes that are kept; the oldest go first. With synchronised clocks, they cover about 160 seconds of
 constant claims. A note is needed until a lost node's tasks have been checked for an effect. If it is gone by then,
-the table of marks must reach back to the task's submit."""
+nodes use the time of the task's submit."""
 
 
 class ClaimTimes:

@@ -123,8 +123,8 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     if command.revision == ANY_REVISION and state.version >= FIRSTS_SINCE:
         # A program that submits without Oncekeeper's client may choose a numeric id that is taken. Nodes always
         # claim such a program's tasks with a checksum (*fingerprint*, see ``_claim_parts``). So if the id of such a
-        # task was claimed without one, a node concludes that another task had the id first. It drops the new task
-        # if both have the same handler and arguments, and else records it as failed, under a new id.
+        # task was claimed without one, a node concludes that another task had the id first, and does not run the
+        # new one (node/coordinator/waiting/later_submits.py).
         #
         # That conclusion is wrong for the claims of a *recovery*, which rebuilds a lost ledger, and claims all
         # tasks without fingerprints. Only a recovery names ANY_REVISION. So note this claim's index and wall clock
@@ -132,7 +132,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         state.firsts.note_unknown(state.index, state.wall_ms)
     # A check of a suspect may find no record of its effect. That proves something only if the records are complete
     # since the attempt, so note the claim's time. A recovery claims tasks whose attempts began earlier, so it notes
-    # 0 (unknown). The records must then be complete since the task's submit.
+    # 0 (unknown). Nodes then use the time of the task's submit.
     state.claim_times.note(state.index, 0 if command.revision == ANY_REVISION else state.wall_ms)
     if command.scopes and state.version >= 2:
         _claim_limited(state, command, spans)
@@ -347,8 +347,8 @@ def settle(state: LedgerState, command: Settle) -> Answered:
 
 
 def _settle_overruled(state: LedgerState, session: int, settlement: Settlement) -> None:
-    """Takes a settlement for *overruled* claims: they became suspects, and were resolved as "not executed" while
-    their holder was silent."""
+    """Takes a settlement for *overruled* claims: they became suspects because their holder went silent or
+    registered anew, and were then resolved as "not executed"."""
     fact = _report_of(state, settlement).fact
     # The ledger takes one last report about such a claim, and then forgets the claim. A DOUBT that says only
     # "started" or "unknown" must not be that report: a node sends it before its remote worker's testimony arrives,
@@ -461,7 +461,7 @@ def _settle_late(
     taken = take_report(state, ids, count, suspect, suspect.incarnation, _report_of(state, settlement))
     if not taken:
         return Outcome.FENCED
-    # The report counts with either answer. LAPSED also tells the node that its session has ended.
+    # The report counts with either answer. LAPSED says that the holder is closed; an absent one gets SETTLED.
     return Outcome.SETTLED if state.holder(session) else Outcome.LAPSED
 
 

@@ -4,7 +4,7 @@ The *ledger* is the replicated record of who may run which task, and how tasks h
 data. A ``Proposal`` holds a batch of commands, and is one *entry* of the Raft log; the codec (raft/ledger/codec.py)
 turns it into versioned bytes. Each command gets one answer (raft/ledger/answers.py), and may cause events
 (raft/ledger/events.py). Most commands about tasks are answered with an *outcome* for each id, such as SETTLED (done
-as asked) or FENCED (refused: it is about another claim, or contradicts an earlier report).
+as asked) or FENCED (refused: it is about another claim, or an earlier report on it stands).
 
 The commands about sessions, schedules and values are defined in raft/ledger/session_commands.py,
 raft/ledger/schedule_commands.py and raft/ledger/value_commands.py. ``Command`` below lists all of them, and callers
@@ -128,11 +128,11 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
     """The name of the node that sends this: the leader, or a starting node without a disk that finds ledger time
     behind, and makes it catch up."""
     elapsed_ms: int
-    """How much time has passed since the timekeeper's last Advance."""
+    """How much time has passed since the timekeeper's last Advance; 0 from a starting node."""
     database_ms: int = 0
-    """Nodes without disks keep the ledger in a database, and send that database's clock here; other nodes send 0.
-    Ledger time stands still while no such node runs, and catches up by this clock (raft/ledger/standstills.py).
-    Version 8."""
+    """Nodes without disks keep the ledger's entries in a database's rows. They send the time of the last row that
+    they have read, by the database's clock; other nodes send 0. Ledger time stands still while no such node runs,
+    and catches up by this clock (raft/ledger/standstills.py). Version 8."""
     after_ms: int = 0
     """The last ``database_ms`` that the ledger has recorded, as the proposer saw it; 0: none. If the ledger has
     another value by now, another Advance has come in between. Then this command makes only an ordinary step, and
@@ -142,9 +142,9 @@ class Advance(msgspec.Struct, frozen=True, array_like=True, tag="A"):
 class RaiseVersion(msgspec.Struct, frozen=True, array_like=True, tag="W"):
     """Makes the ledger follow the rules of ``version`` from this entry on (raft/ledger/versions.py).
 
-    Rejected if ``sessions`` does not name every live session. The command must be alone in its proposal, and the
-    log entry must be of the kind VERSION (raft/messages.py). A program that is too old to know of versions stops at
-    such an entry, instead of going on under the old rules.
+    Rejected if ``sessions`` does not name every live session. A node must send it alone in its proposal, in a log
+    entry of the kind VERSION (raft/messages.py). A program that is too old to know of versions stops at such an
+    entry, instead of going on under the old rules.
     """
 
     version: int  # must be the one after the ledger's present version
@@ -186,8 +186,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag="C"):
     since_ms: int = 0
     """The pool's place in that queue, the lowest first. It is the time since which the first of these tasks has
     been ready to run (wall clock), minus 2**44 for each level of urgency, which comes mainly from the task's
-    priority. So a more urgent task is always in front of an older one (node/coordinator/scheduling/urgency.py).
-    Version 6."""
+    priority. So urgency outweighs age (node/coordinator/scheduling/urgency.py). A pool further back may still get a
+    share of what is free. Version 6."""
     rank: int = 0
     """Breaks ties in that queue between claims with the same ``since_ms``, the lowest first. It is usually the
     first task's range id, or else its offset in the task log. ``since_ms`` and ``rank`` are ignored if ``scopes``
@@ -266,7 +266,7 @@ class Testimony(msgspec.Struct, frozen=True, array_like=True):
 class Testify(msgspec.Struct, frozen=True, array_like=True, tag="T"):
     """Reports what a node's work journals say about suspects.
 
-    A node can only testify about its own claims, of this incarnation or an earlier one. Each incarnation can
+    The claims must be those of the holder ``node``, in this incarnation or an earlier one. Each incarnation can
     testify once about an id and fence: its later testimony changes nothing, and is answered FENCED if it would
     close the suspect. NEVER_STARTED is also FENCED once any incarnation has said that the task started, or may
     have: the record of that start may have been lost since. A settlement as DOUBT counts as the testimony of the
@@ -456,11 +456,11 @@ class PutLimit(msgspec.Struct, frozen=True, array_like=True, tag="M"):
 class PutClass(msgspec.Struct, frozen=True, array_like=True, tag="K"):
     """Records how much a handler's tasks compute, and how long they take, as the nodes have measured or the
     handler's code declares. All nodes use this to choose the tasks' pool of workers, and how many tasks to claim.
-    node/coordinator/scheduling/learned_classes.py measures both."""
+    node/coordinator/scheduling/learned_classes.py decides both."""
 
     handler: str
-    kind: str  # "cpu" (declared so, or over 20 ms of processor time for a task) or "io"
-    length: str  # "long" (declared so, or over 100 ms for a task on average) or "short"
+    kind: str  # "cpu" or "io"
+    length: str  # "long" or "short"
 
 
 class PutAccess(msgspec.Struct, frozen=True, array_like=True, tag="E"):

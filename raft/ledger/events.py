@@ -47,10 +47,11 @@ class SessionClosed(msgspec.Struct, frozen=True, array_like=True, tag="sc"):
     node: str
     incarnation: int
     why: str
-    """"left": it has signed off (``Leave``). "lapsed": it was silent for too long, or a person has closed it while
-    it was absent (``Abandon``). "replaced": a newer incarnation has joined. One exception: if a remote worker
-    registers anew while its lease is absent, that request only closes the old lease, as "lapsed", and the worker
-    must ask again. The ledger treats "lapsed" and "replaced" alike; they differ only in what people are told."""
+    """"left": it has signed off (``Leave``), or a recovery from a backup has done that for it. "lapsed": it was
+    silent for too long, or a person has closed it while it was absent (``Abandon``). "replaced": a newer
+    incarnation has joined. One exception: if a remote worker registers anew while its lease is absent, that request
+    only closes the old lease, as "lapsed", and the worker must ask again. "lapsed" and "replaced" differ only in
+    what people are told."""
 
 
 class LeaseOpened(SessionOpened, frozen=True, array_like=True, tag="lo"):
@@ -87,7 +88,7 @@ class Suspected(msgspec.Struct, frozen=True, array_like=True, tag="su"):
 class Testified(msgspec.Struct, frozen=True, array_like=True, tag="te"):
     """A holder has reported how far these tasks' attempt came (``fact``), such as "never started" or "finished".
     The tasks were suspects when the report came, or became suspects by it, or had already been resolved as "not
-    executed" while the holder was silent."""
+    executed"."""
 
     ids: Ids
     fence: int
@@ -178,9 +179,9 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
     ids: Ids
     into: TaskId
     had_permit: bool = False
-    """Only with debounce. True: the task in ``ids`` had the value's permit and was waiting out its debounce time,
-    and the newer task ``into`` has replaced it. If that wait was long, the replaced task has a row in the table of
-    delayed tasks, which the leader now deletes (node/leader/delay_cleaner.py)."""
+    """Only with debounce. True: the task in ``ids`` had the value's permit but no claim yet, and the newer task
+    ``into`` has replaced it. The replaced task may have a row in the table of delayed tasks, which the leader then
+    tries to delete (node/leader/delay_cleaner.py)."""
 
 
 class MergeEnded(msgspec.Struct, frozen=True, array_like=True, tag="me"):
