@@ -2,8 +2,8 @@
 
 A handler's option ``per`` names some of its arguments. What a task has there is its *value*, such as one customer,
 and a *rule* limits or orders the tasks of each value. The *ledger* is the replicated record of tasks, and *ledger
-time* is its own clock. It grants such a task a *claim* (the right to run) only while the task has a *permit*.
-raft/ledger/value_table.py keeps all permits.
+time* is its own clock. Nodes ask it for such a task's *claim* (the right to run) on the condition that the task has
+a *permit*. raft/ledger/value_table.py keeps all permits.
 
 With ``unique`` or ``debounce``, tasks of one value are *merged*: one runs in place of the others. With ``unique``
 that is the first, and with ``debounce`` the newest, which waits until no newer one has come for a time. A task is
@@ -36,9 +36,9 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     rule: ValueRule
     partition: int  # with ``offset``: where the task stood in the log when it got the permit
     offset: int
-    """A recovery also gives permits to dead tasks and tasks in doubt, so that they go on holding back the later
-    tasks of their value. These tasks are stored outside of the log's partitions, so they get a stand-in partition
-    and the offset 0. But a task in the log can have the offset 0, too."""
+    """A recovery also gives permits to dead tasks and tasks in doubt, if they must hold back the later tasks of
+    their value. These tasks are stored outside of the log's partitions, so they get a stand-in partition and the
+    offset 0. But a task in the log can have the offset 0, too."""
     since_ms: int
     """When the permit was given (ledger time). With debounce, a newer task that replaces this one keeps this time,
     so that a stream of new tasks cannot prolong the wait (``debounce_left_ms``)."""
@@ -54,10 +54,10 @@ class Permit(msgspec.Struct, array_like=True, gc=False):
     """The tasks that were merged into this one refer to it by this number, and not by its id. So with debounce, a
     newer task can take them all over at once, by taking the number. 0: there are none."""
     first_ms: int = 0
-    """With debounce, each task is *ready* from its submit, or from the end of its delay or of its wait for other
-    tasks. This is the earliest such time (wall clock) of this task and those that it has replaced. The longest wait
-    (``debounce_max_ms``) counts from here. An older task that comes late, and is merged into this one, changes
-    neither this nor ``last_ms``. 0 without debounce."""
+    """With debounce, each task is *ready* from its arrival in the log, or from the end of its delay or of its wait
+    for other tasks. This is the earliest such time (wall clock) of this task and those that it has replaced. The
+    longest wait (``debounce_max_ms``) counts from here. An older task that comes late, and is merged into this one,
+    changes neither this nor ``last_ms``. 0 without debounce."""
     last_ms: int = 0
     """The latest of these times. The wait for a newer task (``debounce_ms``) counts from here. 0 without
     debounce."""

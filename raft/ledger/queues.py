@@ -59,7 +59,7 @@ from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 KINDS = ("cpu", "io")  # with LENGTHS: the two parts of a handler's class
 LENGTHS = ("short", "long")
 HOLD_MS_MAX = 60_000
-"""The longest hold. A reschedule that needs more time to change the task log renews its hold."""
+"""The longest hold. A reschedule renews its hold until it has ended."""
 SCOPES = ("queue", "handler")  # what can have a limit; its *scope* is "queue:NAME" or "handler:NAME"
 OWNERS = ("code", "hand")  # who has set a limit: the application, or a person
 LIMIT_MAX = 1_000_000_000
@@ -182,9 +182,8 @@ def revive(state: LedgerState, command: Revive) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             # ``_was_cancelled_later`` compares times, but the ledger's clock advances in ticks. If another retry
             # has revived the task and it was cancelled again, all in the tick in which the proposer looked, that
-            # cancel has exactly the time ``seen_ms``, and is missed. If a cancel follows the revive of any task
-            # within one tick, ``steering.cancels`` has the index of its Raft entry. So compare that with
-            # ``seen_index``, too.
+            # cancel has exactly the time ``seen_ms``, and is missed. For such a cancel, ``steering.cancels`` has
+            # the index of its Raft entry. So compare that with ``seen_index``, too.
             for some, number, index in cut(part, state.steering.cancels.spans(part)):
                 if index is not None and 0 < command.seen_index < index:
                     put(spans, number, Outcome.CANCELLED)
@@ -199,7 +198,7 @@ def revive(state: LedgerState, command: Revive) -> Answered:
 
 
 def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> bool:
-    """Whether the task was cancelled after the proposer had prepared this retry. ``seen_index`` and ``seen_ms`` are
+    """Whether the task was cancelled after the proposer had begun this retry. ``seen_index`` and ``seen_ms`` are
     the Raft index and the ledger's clock at that moment; ``seen_index`` 0 asks for no such check. Such a task must
     stay cancelled: another retry may have used up its parked message in between, so no node would ever read the
     task again."""

@@ -112,16 +112,17 @@ class LedgerReads:
 
     @property
     def run_doubt(self) -> RunDoubt:
-        """Which runs of workflows might start a step twice, because a restore from a backup may have lost the end
-        of their histories."""
+        """Which runs of workflows might start a step twice, because the task log may have lost the end of their
+        histories."""
         return self._state.run_doubt
 
     @property
     def database_ms(self) -> int:
-        """The clock of the containers' database (ms), as the last ``Advance`` has reported it. ``Advance`` is the
-        command that moves ledger time. The next one sees from this value how long ledger time has stood still
-        (raft/ledger/standstills.py). An outdated ``Advance``, whose sender had not seen the present value, does not
-        change it. 0 before the first ``Advance``, before version 8, and if the nodes have disks."""
+        """The time (ms, by the containers' database) of the last row that the sender of the last ``Advance`` had
+        read. ``Advance`` is the command that moves ledger time. The next one sees from this value how long ledger
+        time has stood still (raft/ledger/standstills.py). An outdated ``Advance``, whose sender had not seen the
+        present value, does not change it. 0 before the first ``Advance``, before version 8, and if the nodes have
+        disks."""
         return self._state.database_ms
 
     @property
@@ -216,8 +217,8 @@ class LedgerReads:
         """Returns for each id what would keep a new session from claiming it, such as EXECUTED, HELD (it is
         claimed) or EARLY (it is not due). Changes nothing.
 
-        The outcome is NEW for ids that are new, or waiting and due. A real claim of these may still be refused: by
-        a limit, for lack of a permit, because another submit of the id came first (``firsts``), or because
+        The outcome is NEW for ids that are new, or waiting and due. A real claim of these may still be refused, as
+        by a limit, for lack of a permit, because another submit of the id came first (``firsts``), or because
         ``rescheduled_to_ms`` has not come yet."""
         spans: list[Span] = []
         for part, count, value in cut(ids, self._state.states.spans(ids)):
@@ -340,7 +341,7 @@ class LedgerReads:
         """A node may lend tasks to another node, which runs them. When it takes them back, it must know which have
         failed there, and how long their retry must wait. ``after_index``: the last applied entry at the time of the
         loan. Returns (count, the most real milliseconds that the delay may still last) for the ids in their order.
-        That is 0 unless the task waits after a failed attempt whose fence is above ``after_index``.
+        That is 0 unless the task waits for an ordinary retry (``retries``), and its fence is above ``after_index``.
 
         The ledger's clock moves in steps, and the first step after a failure includes time from before it. So by
         that clock alone the retry could start early, and the result has up to one step added."""
@@ -379,9 +380,8 @@ class LedgerReads:
         return bool(turns) and any(turn for _, turn in turns.spans(ids))
 
     def was_moved(self, task_id: TaskId) -> bool:
-        """Whether the last reschedule of the task has succeeded. Only then is ``rescheduled_to_ms`` surely the
-        time that the task log was given. The ledger forgets both when the task is claimed after that time, or
-        ends."""
+        """Whether the last reschedule of the task has succeeded. If not, the task log may never have got
+        ``rescheduled_to_ms``. The ledger forgets both when the task is claimed after that time, or ends."""
         turn = self._state.steering.turns.get(task_id)
         return turn is not None and turn.is_stored
 
@@ -453,8 +453,8 @@ class LedgerReads:
                 yield from state.retiring.parts(step)
 
     def overruled_of(self, node: str) -> tuple[SuspectRun, ...]:
-        """Returns the claims of this node that were resolved as "not executed" while it was silent. Its report
-        about them would still count (dedup/overruled.py)."""
+        """Returns the claims of this node that were resolved as "not executed" after it went silent or registered
+        anew. Its report about them would still count (dedup/overruled.py)."""
         holders = self._state.overruled.holders_named(node)
         return tuple(run for holder in holders for run in self.overruled_under(holder))
 
@@ -571,7 +571,7 @@ class LedgerReads:
         """For those of the ids that were merged and have ended: returns their leads, each once. A task may wait for
         a task T and for all that T submits. If T was merged, the waiting task must look at what T's lead has
         submitted. The ledger keeps the link to the lead only until the Raft leader has copied it to the task log,
-        so the caller must look there, too. If the lead has submitted no tasks, the link is dropped without a
+        so the caller must look there, too. If the lead has submitted no tasks, the link may be dropped without a
         copy."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []

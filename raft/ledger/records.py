@@ -37,13 +37,13 @@ class KeyKeeping(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RunDoubt(msgspec.Struct, frozen=True, array_like=True):
-    """After a restore from a backup, a run of a workflow may start steps again that it had started before. So nodes
-    put the further steps (tasks) of older runs in doubt instead of starting them, unless their handler is safe to
-    repeat. The handler's *check* (a function that looks for the effect) or a person must then decide each. That
-    goes on until a person *trusts* the runs (raft/ledger/run_doubts.py). Version 8."""
+    """If the task log has lost data, as by a restore from a backup, a run of a workflow may start steps again that
+    it had started before. So nodes put the further steps (tasks) of older runs in doubt instead of starting them,
+    unless their handler is safe to repeat. The handler's *check* (a function that looks for the effect) or a person
+    must then decide each. That goes on until a person *trusts* the runs (raft/ledger/run_doubts.py). Version 8."""
 
     before_ms: int = 0
-    """The doubt is about the runs that were submitted before this time (wall clock); 0: there was no restore."""
+    """The doubt is about the runs that were submitted before this time (wall clock); 0: no doubt has begun."""
     trusted_index: int = 0
     """The index of the entry by which a person has trusted the runs, and so ended the doubt; 0: nobody has."""
 
@@ -96,7 +96,7 @@ class WorkerLease(msgspec.Struct, frozen=True, array_like=True):
     host: str
     """Its machine's name, for people."""
     release: str
-    """Its release of Oncekeeper. While a worker of an old release has a lease, nodes avoid formats that it cannot
+    """Its release of Oncekeeper. While a worker of an old release has a lease, nodes prefer formats that it can
     read, and the leader may put off the ledger's upgrade to version 8 (node/views/cluster/old_workers.py)."""
     source: str = ""
     """A digest of its application's source. It tells apart versions that declare the same handlers. Empty: the
@@ -110,8 +110,8 @@ class WorkerCode(msgspec.Struct, frozen=True, array_like=True):
     """The encoded list of handlers. The ledger only stores it for the nodes."""
     scope: tuple[str, ...]
     """The queues that the worker's access key allows; empty: all. ``handlers`` may also have handlers of other
-    queues. These are stored without their schedules, and nodes use their options only if no other code declares the
-    same handler."""
+    queues. These are stored without their schedules, and nodes prefer the options from a worker that may serve the
+    handler's queue."""
     rank: int
     """Higher for a version of the application that the ledger first saw later, so that the newest can be told
     during a deploy. From version 8 on, old code that comes back keeps its rank, and if several versions of the
@@ -190,9 +190,9 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
     revision: int
     """The index of the entry that has last changed the schedule, or moved it after a jump of the clock. A pause or
     a firing does not count. The leader's command to fire names the revision that the leader has seen, and is
-    refused if that is outdated. A person's change or deletion may name one in the same way."""
+    refused if that is outdated. A person's change or deletion may name one, too, but only the node checks that."""
     since_ms: int
-    """Firings that were due up to this time never happen. It is when the schedule got its present times or was
+    """The schedule fires only for times after this one. This is when the schedule got its present times or was
     resumed, or the time to which the leader has moved it after a jump of the clock."""
     fired_ms: int = 0
     """The latest due time that has fired, or was left out by the option ``overlap`` or ``catch_up``; 0: none. It
@@ -209,7 +209,7 @@ class Schedule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SetAside(msgspec.Struct, frozen=True, array_like=True):
-    """If the code that declares a schedule stops running, the leader deletes the schedule, or gives it the times
+    """If the code that declares a schedule stops running, the leader may delete the schedule, or give it the times
     that the remaining code declares. But that code may only be restarting. So this record keeps the schedule as it
     was. It is made if that code is the application's newest version. It is also made if the cluster has ever had a
     remote worker, because any schedule may then belong to a worker that has gone. If the code comes back within a
