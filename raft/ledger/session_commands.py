@@ -86,12 +86,12 @@ class Enlist(msgspec.Struct, frozen=True, array_like=True, tag="EN"):
     host: str = ""  # its machine's name, for people
     release: str = ""
     """The worker's release of Oncekeeper, such as "0.3.0". While a worker of an old release has a lease, nodes
-    avoid formats that it cannot read."""
+    avoid formats that it cannot read, where they have the choice."""
     source: str = ""  # a digest of its application's source; with ``code`` it names the application's version
     resumes: bool = False
     """Whether the worker can go on under its lease if that has become absent. True makes such a lease live again.
-    This release of Oncekeeper always sends True. A worker of an older one sends False: it has killed its tasks by
-    then, so the ledger closes its absent lease. Version 7."""
+    Only a worker from before release 0.3 sends False: it has killed its tasks by then, so the ledger closes its
+    absent lease. Version 7."""
     handler_queues: tuple[tuple[str, str], ...] = ()
     """Pairs of (handler, queue). The id of a task with an idempotency key depends on its queue. So the ledger
     remembers each handler's last few queues, and nodes still recognise a key after its handler has moved. The first

@@ -17,8 +17,9 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     raft/ledger/versions.py.
 
     When a limit is reached, commands that could add more are answered ``Rejected``. At ``entries_max``, that
-    includes a cancel, but not the report of an attempt's end. Beyond ``nodes_max``, and the limits on proposers and
-    remembered answers, the ledger forgets the oldest instead.
+    includes a cancel, but not the report of an attempt's end, or the retry of a failed task that the ledger still
+    knows. Beyond ``nodes_max``, and the limits on proposers and remembered answers, the ledger forgets the oldest
+    instead.
     """
 
     command_ids_max: int = 1_048_576
@@ -75,9 +76,10 @@ class LedgerSettings(msgspec.Struct, frozen=True, array_like=True):
     restarted again and again while another task waits for them (``after``), while their message is still unread, or
     while a dead task makes the later tasks of its order wait (``ordered``).
 
-    The ledger keeps three more things for up to so long: the state of a waiting task that was never claimed (the
-    task still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker may
-    yet report a success; and a warning that a task may have taken effect twice, once a person has dismissed it."""
+    Three more things are usually forgotten after this time: the state of a task that is due but was never claimed
+    (the task still runs afterwards); an attempt that was declared "not executed", but whose silent node or worker
+    may yet report a success; and a warning that a task may have taken effect twice, once a person has dismissed
+    it."""
     tokens_per_proposer: int = 256
     """A node that gets no answer sends its proposal again, and must then get the first answer. The ledger remembers
     the answers to so many of each proposer's last proposals, and refuses a repeat of an older one. (A *token* is a

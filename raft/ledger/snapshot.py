@@ -131,8 +131,8 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """What a task's earlier attempts mean for its next: for example, how many were lost in crashes and so use up no
     retry. Few tasks have such a record. It stays until the task is executed or forgotten (dedup/pasts.py)."""
     limit_tickets: tuple[LimitTicket, ...] = ()
-    """The queue for ``limits``: each pool of workers, of any node, that a limit has refused a start, in the order
-    in which they get their turn (``LedgerState.limits.queue.tickets``)."""
+    """The queue for ``limits``: each pool of workers, of any node, that a limit has refused a start, sorted by
+    the priority and age of its next task (``LedgerState.limits.queue.tickets``)."""
     leases: tuple[WorkerLease, ...] = ()  # the registrations of the live remote workers
     leases_given: int = 0  # how many leases there have ever been; the next one's number follows from it
     codes: tuple[tuple[bytes, WorkerCode], ...] = ()
@@ -173,9 +173,9 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     code_of: tuple[tuple[str, bytes], ...] = ()  # the digest that each node has declared last, by its name
     ranks: tuple[tuple[bytes, int], ...] = ()
     """A number for each version of the application's code, which grows in the order in which the versions first
-    ran. For each application, the leader takes the schedules of the running version with the highest number. A
-    node's version is named by its digest in ``node_codes``, and a remote worker's by its digest in ``codes``
-    followed by that of its source."""
+    ran. If nodes run several versions that share a handler, the leader takes the schedules of the one with the
+    highest number. A node's version is named by its digest in ``node_codes``, and a remote worker's by its digest
+    in ``codes`` followed by that of its source."""
     schedule_clocks: tuple[tuple[str, ScheduleClock], ...] = ()
     """For each schedule whose times have jumped (a changed wall clock, or a long outage), by name: its last jumps,
     and how often the leader has moved it back to before a time that had fired. That count is part of its tasks'
@@ -190,10 +190,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     """The index of the last Raft entry in which the leader changed the schedules that the code declares. 0: none. A
     change from a leader that has not seen this entry is refused, because it could undo a newer deploy."""
     database_ms: int = 0
-    """If the ledger is in PostgreSQL: the database's clock at the timekeeper's last report; otherwise, and before
-    the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by this
-    time, and adds it if it is over five seconds, but at most a quarter of the time for which the ledger remembers
-    ended tasks."""
+    """If the ledger is in PostgreSQL: the database's clock, about at the timekeeper's last report; otherwise, and
+    before the first, 0. ``now_ms`` stands still while no node reaches the database. The next report sees the gap by
+    this time, and adds it if it is over five seconds, but at most a quarter of the time for which the ledger
+    remembers ended tasks."""
     worked_ms: int = 0
     """When the timekeeper made its last report, or a later command asked to run tasks, reported their results, or
     began a wait (by the sender's wall clock); 0 while ``database_ms`` is 0. After a gap, ``now_ms`` gains no more
@@ -213,10 +213,10 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     A task's fence is removed when the task is executed or forgotten, or when a person's retry or a recovery from a
     backup lets a dead or cancelled task wait again."""
     run_doubt: RunDoubt = RunDoubt()
-    """After the task log was restored from a backup, any workflow that was submitted before ``before_ms`` (wall
-    clock; 0: there was no restore) may repeat a *step*, one of its tasks. So nodes put each step of these workflows
-    in doubt instead of running its first attempt, unless it is safe to repeat (``on_doubt="rerun"``). That lasts
-    until a person says to trust these workflows, all at once."""
+    """After the task log has lost data, as in a restore from a backup, any workflow that was submitted before
+    ``before_ms`` (wall clock; 0: no loss) may repeat a *step*, one of its tasks. So nodes put each step of these
+    workflows in doubt instead of running its first attempt, unless it is safe to repeat (``on_doubt="rerun"``).
+    That lasts until a person says to trust these workflows, all at once."""
     handler_queues: tuple[tuple[str, tuple[str, ...]], ...] = ()
     """For each handler, the last few queues that its code has declared. Handlers and queues are in the order in
     which they were last declared. A key's id depends on the queue, so after a handler has moved, a node needs these

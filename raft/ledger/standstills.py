@@ -46,10 +46,10 @@ restart its retention (node/leader/memory_renewer.py)."""
 
 
 def catch_up(state: LedgerState, command: Advance) -> None:
-    # ``command.database_ms`` is the database's clock when the command was made, and ``state.database_ms`` that at
-    # the previous Advance (0: none yet). ``command.after_ms`` is ``state.database_ms`` as the proposer last saw it.
-    # If these two differ, another Advance has come between, and this command's time is outdated. The command then
-    # makes only its ordinary step: the caller adds ``elapsed_ms``.
+    # ``command.database_ms`` is the time, by the database's clock, of the last row of the ledger that the proposer
+    # had read. ``state.database_ms`` is the last such time that this function has accepted (0: none yet), and
+    # ``command.after_ms`` is ``state.database_ms`` as the proposer last saw it. If these two differ, another
+    # Advance has come between. This command's time is then outdated, and it catches up nothing.
     if state.version < STANDSTILLS_SINCE or not command.database_ms or command.after_ms != state.database_ms:
         return
     away_ms = command.database_ms - state.database_ms if state.database_ms else 0  # by the database's clock

@@ -127,7 +127,7 @@ class Counts(msgspec.Struct, frozen=True):
     them out."""
     merged: int = 0
     """How many tasks wait for the end of another one that runs in their place."""
-    spared: int = 0  # those of ``executed`` that never ran, because another task was executed in their place
+    spared: int = 0  # those of ``executed`` that count only because another task was executed in their place
 
 
 class LedgerState:
@@ -173,11 +173,11 @@ class LedgerState:
         """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
         """The node that proposed the last ``Advance``; "" before the first. A new leader may have measured time
-        that the former one has added already. So an ``Advance`` from another node only makes that node the
-        timekeeper, and adds no time except in a catch-up (``database_ms``). Otherwise sessions could end early."""
+        that the former one has added already. So an ``Advance`` from another node makes that node the timekeeper,
+        but adds no time except in a catch-up (``database_ms``). Otherwise sessions could end early."""
         self.database_ms = 0
-        """Only for containers: their database's clock at the last ``Advance``. The ledger's clock stands still
-        while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
+        """Only for containers: their database's clock, about at the last ``Advance``. The ledger's clock stands
+        still while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
         lasted, and catches up (raft/ledger/standstills.py). 0 before the first, and for nodes with disks."""
         self.worked_ms = 0
         """The proposer's wall clock at the last ``Advance``, or at a later command that claims tasks, reports their
@@ -231,10 +231,10 @@ class LedgerState:
         does not undo a cancel, and no copy of a rescheduled task starts before the new time. They also name the
         tasks that may finish their present attempt, but get no further one."""
         self.run_doubt = RunDoubt()
-        """Here a *run* is one call of a workflow. After the task log was restored from a backup, a run may start
-        tasks again that it had started before. This has the time before which such runs were submitted (wall clock;
-        0: no restore). Until a person trusts these runs, nodes put their tasks in doubt instead of starting them,
-        unless their handler has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py)."""
+        """Here a *run* is one call of a workflow. After the task log has lost data, as in a restore from a backup,
+        a run may start tasks again that it had started before. This has the time before which such runs were
+        submitted (wall clock; 0: no loss). Until a person trusts these runs, nodes put their tasks in doubt instead
+        of starting a first attempt, unless their handler has ``on_doubt="rerun"`` (raft/ledger/run_doubts.py)."""
         self.firsts = FirstSubmits()
         """The task log may have several submits of one id, as Kafka does for a repeated idempotency key. For such
         an id, this has a checksum of the first submit for which a node asked for a claim or permit. A submit with
@@ -264,7 +264,7 @@ class LedgerState:
         recent starts that count for that."""
         self.values = ValueTable()
         """A handler's option ``per`` limits or orders its tasks for each customer or the like. This table has the
-        *permits*: the tasks whose turn it is. The ledger does not know the handlers' options, so it requires a
+        *permits* that such tasks need to run. The ledger does not know the handlers' options, so it requires a
         permit only if the node's claim says so (``Claim.needs_permit``)."""
         self.merged = IdIndex()
         """The tasks that do not run, because another one, their *lead*, runs in their place (``unique``,
@@ -307,14 +307,14 @@ class LedgerState:
         the default."""
         self.schedule_clocks: dict[str, ScheduleClock] = {}
         """For each schedule whose times have jumped, by name: its last jumps, and how often it was moved back to
-        before a firing. Missed times that span over five minutes count as a jump, too. By the jumps, the leader
-        recognises that a wall clock which was far ahead has been set right. It then moves the schedule back, and
-        times that fired too early fire again. The count of such moves gives their tasks new ids
+        before a firing. Missed times that span over five minutes count as a jump, too. If a wall clock that was far
+        ahead is set right, the leader moves the schedule back, and the jumps tell it where the schedule stood
+        before. Times that fired too early then fire again. The count of such moves gives their tasks new ids
         (raft/ledger/leaps.py)."""
         self.set_aside: dict[str, SetAside] = {}
-        """Schedules as they were before they were deleted or got other times, because the code that declares them
-        stopped running. If that code runs again within a day (ASIDE_MS in raft/ledger/schedules.py), they go on
-        from this saved state. By name."""
+        """Schedules as they were before they were deleted or got other times, kept in case the code that declared
+        them comes back. If it does within a day (ASIDE_MS in raft/ledger/schedules.py), they go on from this saved
+        state. By name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the application declares. A
         change from a leader that has not seen this entry is refused. 0: there was none."""

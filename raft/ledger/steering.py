@@ -101,8 +101,8 @@ class Steering:
         waits again."""
         self.last_attempts = _map_of(row.last_attempts)
         """For tasks that run or are in doubt, and whose further attempts were cancelled: who has done that. If such
-        a task would wait for another attempt, it is cancelled in that name instead. A task that is claimed, but has
-        not started yet, is kept from starting."""
+        a task would wait for another attempt, it is cancelled in that name instead. The node or worker that has
+        claimed it is told not to start it, if it has not yet."""
         self.turns = _map_of(row.turns)
         """For waiting tasks: the turn of their last reschedule, even if that has ended. When a task stops waiting,
         its turn is removed, or replaced by ``_ONLY_STORED`` (see there). That stays if the task waits again before
@@ -128,7 +128,7 @@ class Steering:
     ) -> None:
         """Call it when ids that had a state in the ledger get another one. Their notes in the five tables stay if
         they go on waiting, or go on running or being in doubt. Otherwise the notes are dropped, with two
-        exceptions: a due time that is still ahead stays until the task ends (with ``_ONLY_STORED``, if its
+        exceptions: a due time that is still ahead stays unless the task ends (with ``_ONLY_STORED``, if its
         reschedule has succeeded), and ``expires_from`` is dropped only by a cancel. A cancel at the time
         ``revived_ms`` is noted in ``cancels``. ``index`` is that of the entry being applied, ``now_ms`` the ledger
         time, and ``wall_ms`` the wall clock of the node that sent the entry."""
