@@ -20,8 +20,8 @@ for them or they have waited long, by default for a day. They are fetched when t
 A task of the store is *in hand* from when its row is due, or was fetched, until this node has finished with it. It
 need not be in memory: it may still wait to be fetched, or have been left in the store for lack of room.
 
-A person may *reschedule* a task, which changes its row. So a delayed piece in memory may have to be looked up or
-fetched again before it runs (``again``).
+A person may *reschedule* a task, which writes or changes its row. So a delayed piece in memory may have to be
+looked up or fetched again before it runs (``again``).
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Delays:
     _scans: ResumedTasks = field(factory=ResumedTasks, init=False)
     """Scans the store for the rows whose ``due_ms`` is no time, such as those of a queue that was resumed."""
     _fetching: int = field(default=0, init=False)
-    """How many tasks are being fetched. No other fetch begins meanwhile."""
+    """How many tasks the FetchDue that is under way asks for. No other one begins meanwhile."""
     _reload_ms: int = field(default=0, init=False)
     """When the last periodic reload began (monotonic clock)."""
     _to_reload: list[int] = field(factory=list, init=False)

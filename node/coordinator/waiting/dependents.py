@@ -6,9 +6,9 @@
 
 Such a task is a *dependent*. The *log* has the submitted tasks, in *partitions* that each have one node as their
 owner. The *store* is a table beside the log, in which waiting tasks have *rows*. The caller puts a dependent into
-the store at once if it came from the store, or must run in order (``per``, as among one customer's tasks). Later
-tasks of that order may overtake a dependent while it waits, and ``is_waiting`` can confirm that wait only for a
-dependent with a row.
+the store at once if it came from the store, or its message names an order (``per``, as among one customer's
+tasks). Later tasks of that order may overtake a dependent while it waits, and ``is_waiting`` can confirm that wait
+only for a dependent with a row.
 
 A *batch* is tasks that were stored together, and a *piece* is some neighbouring tasks of one batch. A partition's
 *position* is the offset at which its next owner would begin to read. A task's id is a number, or 16 bytes
@@ -84,10 +84,10 @@ still wait."""
 _STARTED = frozenset({"retry", "released", "testimony"})
 """The ledger's ``TaskState.why`` says why a task waits. These values prove that a node has once claimed the task to
 run it, and so that the tasks before it had ended: an attempt failed ("retry"), the claim was given back
-("released"), or the node reported after a crash that the task had failed or never begun ("testimony"). "ruled" is
-left out. It means that the task was *in doubt* (nobody knew whether it had run), and a check, a policy or a person
-has declared it not executed. That is no proof: a recovery from a backup cannot know which tasks have run since, so
-it also puts dependents in doubt that never could start."""
+("released"), or the holder of a lost claim reported that the task had failed or never begun ("testimony"). "ruled"
+is left out. It means that the task was *in doubt* (nobody knew whether it had run), and a check, a policy or a
+person has declared it not executed. That is no proof: a recovery from a backup cannot know which tasks have run
+since, so it also puts dependents in doubt that never could start."""
 _NOT_WALKED = Before(0, None)
 """What ``before`` returns while the dependent's flow was not walked yet, or must be walked again: it awaits the id
 0, which no task has, and no failed task is known."""
@@ -141,7 +141,7 @@ def failed_before(ledger: LedgerReads, batch: TaskBatch) -> Ids:
 
 def _could_start(piece: TaskSlice) -> bool:
     """Whether the piece's wait for other tasks was already found over. The node checks the due time, then
-    ``after``. Only then may it store the piece to wait for a limit of ``per`` (VALUE), or for a paused queue or
+    ``after``. Only then may it store the piece to wait for its turn under ``per`` (VALUE), or for a paused queue or
     room in memory (both QUEUE). So a row with one of these two reasons proves that the wait for other tasks was
     over."""
     return piece.row is not None and piece.row.reason in (WaitsFor.QUEUE, WaitsFor.VALUE)
@@ -385,7 +385,7 @@ class Dependents:
             last = ids.keys[-1] if ids.keys else sum(ids.runs[-1]) - 1
             numbers = self._by_key.get(key_of(last), ())
             if len(numbers) != 1:
-                # If several dependents wait for these tasks, none is taken: they must queue for a worker, so that
+                # If several pieces wait for these tasks, none is taken: they must queue for a worker, so that
                 # their priorities decide which runs first.
                 continue
             (number,) = numbers
@@ -448,8 +448,8 @@ class Dependents:
         return self._rows.get((row.due_ms - WHEN_EXECUTED_MS) >> 1, {})
 
     def unknown(self, rows: Iterable[WaitRow]) -> list[WaitRow]:
-        """Takes the rows that a periodic scan has found, and returns those that must be fetched and checked. A row
-        is left out if it is indexed, and only the end of its awaited task can free it."""
+        """Takes the rows that a scan has found, and returns those that must be fetched and checked. A row is
+        left out if it is indexed, and only the end of its awaited task can free it."""
         return [row for row in rows if not ((awaited := self._rows_like(row).get(row)) and awaited.is_only)]
 
     # --- what the coordinator asks ------------------------------------------------------------------------------

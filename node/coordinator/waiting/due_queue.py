@@ -32,7 +32,7 @@ ignored, so that they do not run twice. After a crash, or on another node, the r
 All times are wall-clock times, because users give due times by it. The clock may jump: see
 node/coordinator/waiting/timing_wheel.py.
 
-A row is deleted only after its tasks have ended, or are on disk elsewhere.
+A row is deleted only after its tasks have ended, were skipped as repeated submits, or are on disk elsewhere.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ the value's *permit* from the *ledger* (the cluster's replicated record of tasks
 waits for a retry, is a dead letter, or is in doubt (nobody knows whether it has run).
 
 The ledger finds a permit by the value's *key*, a hash of the value and of the order's name. So if a deploy changes
-that name or ``per``, the same customer gets another key, and the ledger would give a second task its turn. The name
-is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
+that name or ``per``, the same customer may get another key, and the ledger would give a second task its turn. The
+name is the text of ``ordered="name"``; with ``ordered=True`` it is made from ``per``.
 
 Each permit records the *rule* under which it was given: all of the handler's options that apply to each value, such
 as ``per``, ``ordered``, ``concurrency`` and ``rate``. ``HandlerInfo.per`` has a handler's whole rule as text, not

@@ -5,7 +5,7 @@ log refuse a second submit of a key, but some (Kafka) store each one. Until a ta
 a node asks to run it, the log tells which of its submits is the first (node/coordinator/waiting/second_copies.py).
 From then on the *ledger* (the cluster's replicated record of tasks) does, because the claim names a *fingerprint*:
 a checksum of the submit's handler, arguments and four options (time limit, priority, ``after`` and ``if_fails``).
-The ledger *binds* the id to the first fingerprint that it gets; only a person's retry may bind it anew.
+The ledger *binds* the id to the first fingerprint that it gets; a person's retry may bind it anew.
 
 A later submit that differs only in these options is skipped, as the other logs would leave it out. One with another
 handler or other arguments becomes a dead letter, where those logs would raise KeyConflict, unless its submitter
@@ -72,8 +72,8 @@ def fate_of(piece: TaskSlice, task_id: TaskId, likeness: Likeness) -> Fate:
     if likeness is not Likeness.OTHER_ARGUMENTS or accepts_any_arguments(piece.batch):
         return Fate.SKIPPED
     # The cluster's own tasks (such as notices of dead letters) and those of the adapter for Celery have keys that
-    # Oncekeeper has made. On the other logs their submitters ignore a KeyConflict, so here a conflict is no dead
-    # letter either.
+    # Oncekeeper has made. On the other logs their conflicts are not reported, so here a conflict is no dead letter
+    # either.
     is_expected = piece.batch.submitted_by == "the cluster" or piece.batch.handler.startswith("celery.")
     return Fate.SKIPPED if is_expected and isinstance(task_id, bytes) else Fate.REFUSED
 
