@@ -126,7 +126,7 @@ class Strays:
     _times: StrayTimes = field(init=False)
     """Has the lines that wait until the due times of earlier tasks were read again, after a reschedule."""
     _awaiting_confirm: dict[tuple[int, bytes], TaskId] = field(factory=dict, init=False)
-    """The lines that would overtake a task which waits for other tasks, each with its first task. A lagging replica
+    """The lines that might overtake a task which waits for other tasks, each with its first task. A lagging replica
     of the ledger may not show that this wait is over, so they wait until ours is surely up to date."""
     confirming: dict[int, dict[tuple[int, bytes], TaskId]] = field(factory=dict, init=False)
     """The lines move here from ``_awaiting_confirm`` when the node asks to have its replica brought up to date (a
@@ -434,8 +434,8 @@ def _earlier(head: FirstOfValue, firsts: Mapping[int, FirstOfValue], has_waited:
         earliest = min(firsts.values()) if own.id == head.id else own
         return None if earliest.id == head.id else earliest.id
     if not has_waited:
-        # The search has covered the head's offset, and yet the index lacks the head. So either no search has met a
-        # stray, or the head was submitted to another queue than its handler's, which no search reads.
+        # The search has covered the head's offset, and yet the index lacks the head. For example, no search has met
+        # a stray, or the head was submitted to another queue than its handler's, which searches may skip.
         return None
     # The index says that the head still waits for its time or for other tasks, and other nodes may believe the
     # same. They then see the next task of this partition as its first, and may be waiting for that one. So the head

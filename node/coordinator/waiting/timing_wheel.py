@@ -10,10 +10,10 @@ level of the highest bit in which its due time differs from the wheel's time, so
 - a timer moves down a level at most seven times, whatever its delay: the eight levels span all times that a
   task may have (48 bits of milliseconds since the epoch, beyond the year 10000).
 
-The wheel's time never goes back. A new timer is due at or before it if the timer is overdue, or the wall clock was
-set back. Such timers wait in a heap beside the wheel, and fire once the wall clock (the ``now_ms`` of ``advance``)
-has reached their due time. So no timer fires early by that clock. If a due time was computed while the clock was a
-minute fast, and the clock is then corrected, the timer fires a minute later than was meant.
+The wheel's time never goes back. A new timer can be due at or before it if the timer is overdue, or the wall clock
+was set back. Such timers wait in a heap beside the wheel, and fire once the wall clock (the ``now_ms`` of
+``advance``) has reached their due time. So no timer fires early by that clock. If a due time was computed while the
+clock was a minute fast, and the clock is then corrected, the timer fires a minute later than was meant.
 """
 
 from __future__ import annotations

@@ -21,8 +21,8 @@ batch that has the task and its neighbours. Tasks with large arguments are *heav
 all others.
 
 The lines of one *group* take turns to ask. A group is named by (partition, handler, queue, ``adds``). ``adds``:
-whether the lines' next task needs a permit of its own. A task needs none if it is *merged* with a task that has
-one: with ``unique`` or ``debounce``, one task runs in place of several.
+whether the lines' next task needs a permit of its own. A task usually needs none if it is *merged* with a task that
+has one: with ``unique`` or ``debounce``, one task runs in place of several.
 """
 
 from __future__ import annotations
@@ -226,7 +226,7 @@ class ValueCache:
         self.examine()
 
     def _idle(self) -> Iterator[tuple[ValueLine, bool]]:
-        """Yields the lines to evict, each with whether only a sweep would find it again."""
+        """Yields the lines to evict, each with its ``needs_sweep`` (see ``evict``)."""
         lines = self._lines
         idle_ms = self._settings.idle_ms
         for waiting in filter(None, lines.ready.values()):

@@ -100,8 +100,8 @@ class ValueHolders:
         permit names."""
         key = permit.key
         owned = self._lines.owned.values()
-        # A value's *key* is a hash of it. If a deploy has changed the rule, the same value has a new key, and its
-        # line waits for this permit. ``former.held`` has such lines as (partition, key), by the permit's key.
+        # A value's *key* is a hash of it. A deploy may give an ordered value a new key. Its line may then wait for
+        # this permit. ``former.held`` has such lines as (partition, key), by the permit's key.
         partitions = {permit.partition, *(partition for partition, _ in self._lines.former.held.get(key, ()))}
         return [
             each for each in owned if each.partition in partitions or key in each.lines or key in each.blocked
@@ -119,7 +119,7 @@ class ValueHolders:
         return rule if rule is not None and rule != permit.rule and rule.is_like(permit.rule) else None
 
     def _could_go_on(self, permit: Permit, wall_ms: int) -> bool:
-        """Whether the holder has had its permit for ``idle_ms``, and waits neither for a debounce nor for a limit.
+        """Whether the permit is older than ``idle_ms``, and its holder waits neither for a debounce nor a limit.
         The limit is ignored if the task was *claimed* (granted to a node to run) under this permit, because its own
         run may be what fills the limit."""
         now_ms = self._ledger.now_ms
@@ -142,7 +142,7 @@ class ValueHolders:
                 self._find(owned, permit)
 
     def _find(self, owned: OwnedLines, permit: Permit) -> None:
-        # If a deploy has changed the rule, the holder is in a line with another key, which waits for its permit.
+        # After a deploy, the holder may be in a line with another key, which waits for its permit.
         held = self._lines.former.held.get(permit.key, ())
         keys = [permit.key, *(key for partition, key in held if partition == owned.partition)]
         for line in filter(None, map(owned.lines.get, keys)):

@@ -15,7 +15,7 @@ Only the front of a long line is in memory. The rest is in the *store*, a table 
 from which the line *loads* it. A task that waits in the store for a time or for other tasks has a *reservation* in
 its line, if it was submitted with ``ordered`` or ``debounce`` (a newer task replaces a waiting one). Later tasks
 may pass it only while it is known to be still waiting. When its wait is over, it stands in the line at its original
-offset.
+offset, unless it is then appended to the log again (``when_due="enqueue"``).
 
 If very many tasks of one value come, listing each would take too long. So batches from the log that have only this
 value are kept whole, as the line's *overflow*. A task may ask only if its offset is below those of the overflow.
@@ -277,12 +277,12 @@ def _kind_of(entry: InLine) -> object:
     """Returns what tasks must have in common to ask together.
 
     An id is a number, or 16 bytes (``is_keyed``: the hash of an idempotency key, or random). The node sends the two
-    kinds to the ledger in separate commands, which may lose the order between them. With a debounce, each task
-    replaces the one that asked before it, so an older task could replace a newer one. So with a debounce, the two
-    kinds must not ask together.
+    kinds to the ledger in separate commands, which may lose the order between them. Debounced tasks that the ledger
+    does not merge, such as retried ones, may run in the order in which they asked, so an older one could run last.
+    So with a debounce, the two kinds must not ask together.
 
     Each queue has its own bound on permits, so tasks of different queues ask apart. With the option ``unique`` they
-    may ask together, because only the first task takes a permit, and runs in place of the others."""
+    may ask together, because usually at most one of them takes a permit, and the others are merged."""
     rule = entry.rule
     batch = entry.piece.batch
     return rule, batch.handler, bool(rule.unique) or batch.queue, rule.debounce_ms and is_keyed(entry.piece)

@@ -68,7 +68,7 @@ from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 LineGroup = tuple[int, str, str, bool]
 """The lines of one such group take turns to ask the ledger for permits. It is a partition, the handler and the
 queue of their next task, and whether that task needs a permit of its own. One that will be merged into another task
-does not. Each queue has its own groups, so that a paused one holds back no other."""
+usually does not. Each queue has its own groups, so that a paused one holds back no other."""
 
 # About how many bytes of memory a task in an overflow takes beside its arguments. TASK_BYTES: if its id is a
 # number. KEYED_TASK_BYTES: if its id is 16 bytes (the hash of an idempotency key, or random).
@@ -110,8 +110,8 @@ class OwnedLines(msgspec.Struct, eq=False):
     """The pieces that are on their way to the store, each with the key of its value."""
     incomplete: dict[bytes, ValueLine] = {}
     """Lines that have absent tasks, by key. Every ABSENT_MS (value_loads.py), the node checks for some of them
-    whether it still has those tasks. If not, they are in the store or have ended, and the line needs a load. A line
-    may be missing here while it asks for a permit, or its tasks are written to the store."""
+    whether it still has those tasks. If not, they may be in the store, so the line needs a load. A line may be
+    missing here while it asks for a permit, or its tasks are written to the store."""
     found_ahead_to: int = 0
     """A former owner may have stored the later tasks of a line, while the first ones are only in the log. So a load
     may find tasks at offsets to which this node has not read yet. Such tasks wait until the node has read that far.
@@ -309,7 +309,7 @@ class ValueLines:
                         self.open(self.owned[part.partition], key).put(offset, None)
 
     def ended(self, piece: TaskSlice) -> None:
-        """These tasks will never ask for a permit: a replica that is up to date shows that they have ended, or they
+        """These tasks will not ask for a permit: a replica that is up to date shows that they have ended, or they
         repeat the id of an earlier submit. So their lines stop waiting for them."""
         for offset, key, _ in self.each(piece) if self._partitions.is_ours(piece) else ():
             self._finish(self.owned[piece.partition], key, offset)
@@ -347,8 +347,8 @@ class ValueLines:
 
     def store(self, line: ValueLine, pieces: Iterable[TaskSlice]) -> None:
         """Sends tasks that the line lists as absent to the store, under the line's short hash, which is even. If
-        they are so old that the ledger may have forgotten an earlier run, 1 is added to the hash. The node later
-        treats such a task as *in doubt* (it may have taken effect), and does not simply start it."""
+        they are so old that the ledger may have forgotten an earlier run, 1 is added to the hash. If the ledger
+        later calls such a task new, the node treats it as *in doubt* (it may have taken effect)."""
         for piece in pieces:
             may_have_run = self._partitions.may_have_run(piece)
             if self._store.until_admitted(piece, line.short_hash + may_have_run):
@@ -365,8 +365,8 @@ class ValueLines:
         self.release(owned.lines.get(key) or self.open(owned, key), piece.offsets)
 
     def release(self, line: ValueLine, offsets: Iterable[int]) -> None:
-        """These absent tasks are in the store now, or have ended. The line forgets them, and needs a load before a
-        later task may ask for a permit."""
+        """These absent tasks may be in the store now. The line forgets them, and needs a load before a later task
+        may ask for a permit."""
         owned = self.owned[line.partition]
         first = line.release(offsets)
         if owned.loading is not None:
@@ -456,8 +456,8 @@ class ValueLines:
         return line.head()
 
     def is_waiting(self, reservation: Reservation) -> bool:
-        """Whether a stored task that keeps its place in a line still waits for its time or for other tasks, so that
-        later ones may pass it."""
+        """Whether a stored task that keeps its place in a line surely still waits for its time or for other tasks,
+        so that later ones may pass it."""
         if reservation.row.reason is WaitsFor.TIME:
             return reservation.row.due_ms > self.wall_ms
         return self._dependents.is_waiting(reservation)

@@ -106,8 +106,8 @@ class ValueLoads:
         self._absent_ms = 0
 
     def release_absent(self) -> None:
-        """Takes absent tasks off their lines if the node no longer has them. They are in the store, or have ended,
-        and the line's next load tells which."""
+        """Takes absent tasks off their lines if the node no longer has them. If they are in the store, a later
+        load of the line finds them."""
         if self._lines.now_ms < self._absent_ms:
             return
         self._absent_ms = self._lines.now_ms + ABSENT_MS
@@ -146,8 +146,8 @@ class ValueLoads:
         tasks into any partition. If that may have happened, a line of ordered or debounced tasks waits until all
         partitions were searched for earlier tasks of its value (strays.py). Making further lines would take time
         from that search. And when it ends, all these lines want a permit at once. If they filled the ``ready_max``
-        places for lines that wait to ask for one, all later lines would go to the store. So only a sixteenth of
-        that number may wait for the search."""
+        places for lines that wait to ask for one, all later lines would go to the store. So the pause begins
+        when over a sixteenth of that number wait for the search."""
         return len(self._lines.strays.awaiting_search(partition)) > self._settings.ready_max // 16
 
     def found(self, partition: int, short_hash: int) -> None:
@@ -234,8 +234,8 @@ class ValueLoads:
         self, event: LinesLoaded, found: list[TaskSlice], sort: Callable[[list[TaskSlice]], None]
     ) -> None:
         """Takes the answer to a load. ``found``: its tasks. ``sort`` is called with those tasks that need not wait
-        for a read of the log: this node has read the log up to them, or they lie beyond its end. ``sort`` must put
-        each into the line of its value, or list it as absent.
+        for a read of the log: this node has read the log up to them, or they lie beyond its end. If one keeps an
+        order and still needs a permit, ``sort`` must put it into its line, or list it as absent.
 
         An ordered or debounced task may wait in the store for other tasks (``after``). Later tasks of its line may
         pass it only while it really still waits. So if the load has met such a task (``event.has_dependents``), the
@@ -271,8 +271,8 @@ class ValueLoads:
             if line.known_to == locked.get(line.short_hash) and line.needs_load():
                 self._cache.evict(line, needs_sweep=False)
         # Sweep for a locked hash again soon, because its encryption key may come. The ``&`` keeps only the hashes
-        # of loaded or swept lines. Any other locked row was looked up by id (HOLDERS_MAX): its task has a permit,
-        # and so is in no line.
+        # of loaded or swept lines. Any other locked row was looked up by id (HOLDERS_MAX), and need not belong to
+        # a line.
         for short_hash in locked.keys() & (event.ends | event.swept):
             hash_range = self._cache.hash_range(owned.partition, short_hash)
             hash_range.next_sweep_ms = min(hash_range.next_sweep_ms, lines.now_ms + self._settings.sweep_ms)
