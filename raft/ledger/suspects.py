@@ -4,12 +4,12 @@ The *ledger* is the replicated record of tasks. A claim is the right to run a ta
 tells it from the task's other claims. Its *holder* is a node or a remote worker. A node's registration in the
 ledger is a *session*, and a worker's is a *lease*; here "session" means either. A holder's *incarnation* grows each
 time that it has lost its session, and a node's also with each start. If the holder or its worker process is lost,
-the task may or may not have taken effect. A holder that has only gone silent first gets a *grace*, a time in which
-its tasks may still finish. Two things end the doubt:
+the task may or may not have taken effect. A holder that has only gone silent may first get a *grace*, a time in
+which its tasks may still finish. Two things end the doubt:
 
 - *testimony* (the command ``Testify``): the holder reports what its own records say of the attempt;
-- a *resolution* (the command ``Rule``): the handler's check (a function that looks for the effect) or its policy
-  for doubts, a person, or a recovery from a backup gives a ``Verdict``.
+- a *resolution* (the command ``Rule``): a ``Verdict``, usually from the handler's check (a function that looks for
+  the effect), its policy for doubts, or a person.
 
 So a timeout alone never frees a task for another attempt. With ``on_doubt="rerun"``, the policy's resolution does.
 
@@ -52,9 +52,9 @@ task before.
 
 In this file an id's *value* is its state in the ledger, such as an OpenClaim or a Suspect. It is None if the task
 is new or executed. A command's answer is a list of *spans*, each with the outcome for some neighbouring ids.
-SETTLED means that the command was accepted, and FENCED that it was refused. A command is refused if it names the
-fence of another claim. A testimony is also refused if it comes from another holder, or from an incarnation before
-the claim's, or in the two cases that ``take_report`` names.
+SETTLED means that the command was accepted, and FENCED that it was refused. For a suspect, a command is refused if
+it names the fence of another claim. A testimony is also refused if it comes from another holder, or from an
+incarnation before the claim's, or in the two cases that ``take_report`` names.
 """
 
 from __future__ import annotations
@@ -187,8 +187,8 @@ def take_report(
     each other, as with "started" and then "finished". Second, it says "never started" after an earlier testimony of
     any incarnation.
 
-    So no incarnation can overturn its own word. A refused result is not recorded, and the task stays in doubt until
-    a later incarnation reports the result, or a resolution decides."""
+    So no incarnation in ``suspect.testified`` can overturn its own word. A refused result is not recorded, and the
+    task stays in doubt until another incarnation reports the result, or a resolution decides."""
     if incarnation in suspect.testified:
         # This incarnation has told a fact of ``_OPEN`` before. Any of those is accepted again, and changes nothing.
         return report.fact in _OPEN

@@ -49,7 +49,7 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     offsets: tuple[int, ...]
     """With ``partition``: where each task stands in the task log. A recovery also asks for permits for tasks that
     wait for a person, and so are stored outside of the partitions. It names the offset 0 for these. ``partition``
-    then only chooses the node that looks after their permits: that partition's owner."""
+    is then a stand-in, whose owner looks after their permits."""
     times_ms: tuple[int, ...] = ()
     """Only with debounce: when each task was submitted, or became ready if that was later, as after a delay or
     a wait for other tasks (wall clock). The debounce counts from this time."""
@@ -60,9 +60,9 @@ class Admit(msgspec.Struct, frozen=True, array_like=True, tag="AD"):
     queue: str = ""
     """The tasks' queue; "": the sender names none. It has two uses. From version 7 on, with ``unique="waiting"``:
     the tasks are not merged into one that waits in a paused queue, unless their own is paused, too. From version 8
-    on, with any rule: the ledger counts the permits under which no attempt has begun yet, by queue, and nodes ask
-    for no more while a queue's count is too high. With ``unique="unfinished"``, a value's tasks in the command may
-    be of several queues. This is then the queue of the first task, because only that one takes a permit."""
+    on, with any rule: the ledger counts the permits that no node has used yet, by queue, and nodes ask for no more
+    while a queue's count is too high. With ``unique="unfinished"``, a value's tasks in the command may be of
+    several queues. This is then the queue of the first task, because usually only that one takes a permit."""
     submits: tuple[SubmitTimes, ...] = ()
     """For each task, when it was submitted and whether later submits may have overtaken it. By this the ledger
     tells which task of a value is newer, and when it expires. Empty unless the rule merges. Version 8."""
@@ -107,8 +107,8 @@ class NoteStrays(msgspec.Struct, frozen=True, array_like=True, tag="NS"):
 
 class NoteLostMerges(msgspec.Struct, frozen=True, array_like=True, tag="LM"):
     """A recovery may count a merged task as executed without knowing which task runs in its place. This command
-    names all tasks that might be that one, so that a task which waits for the merged one (``after``) waits for each
-    of them, too (raft/ledger/lost_leads.py). Version 8."""
+    names tasks that might be that one, so that a task which waits for the merged one (``after``) waits for each of
+    them, too (raft/ledger/lost_leads.py). Version 8."""
 
     merges: tuple[LostMerge, ...]
     """Each has some tasks of one value, and the tasks into which they may have been merged."""

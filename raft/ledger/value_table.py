@@ -27,8 +27,8 @@ A task has *ended* when it is executed, cancelled, or a *dead letter*: it has fa
 retry it. The rule's ``if_dead`` says whether the later tasks of its value wait for that person. A task is *in
 doubt* (a ``Suspect``) while nobody knows whether its attempt took effect.
 
-Under every rule, a task keeps its permit if its claim is given back unstarted, or if it gets a new start time
-before its first claim. It then waits, and ``Waiting.how`` is "released" or "held".
+Under every rule, a task keeps its permit if its claim is given back unstarted, or if it is new and gets another
+start time. It then waits, and ``Waiting.how`` is "released" or "held".
 """
 
 from __future__ import annotations
@@ -74,9 +74,9 @@ RUNNING_LOOK_MS = 50
 """A task with a permit may still have to wait, because too many tasks of its value run, or it is not the first in
 turn. Its node should then check again after this time whether the task may be claimed."""
 RATE_LOOK_MS_MAX = 600_000
-"""If the value's rate is used up, a node checks again after a tenth of ``window_ms / starts``, but after
-RUNNING_LOOK_MS at the earliest, and after this time at the latest. A node also checks less often the longer a task
-has had its permit (node/coordinator/line_up.py), with the same upper bound."""
+"""If the value's rate is used up, ``wait_ms`` suggests checking again after a tenth of ``window_ms / starts``, but
+at least RUNNING_LOOK_MS, and at most this time. A node may check sooner. Or it waits longer, up to this time, if
+the permit is old (node/coordinator/line_up.py)."""
 FOR_EVER = -1
 """The key in ``ValueTable.spared`` for tasks whose id is a number (a *range id*). The ledger never forgets that
 these were executed."""
@@ -151,7 +151,7 @@ class ValueTable:
         self.lost_leads = LostLeads(added.lost_leads)
         """A recovery counts a task as executed if the nodes had read past it in the log, and it waits nowhere else.
         But the task may only have been merged, into a lead that has yet to run, and the recovery cannot tell into
-        which. So this has all possible leads of each such task: the tasks of its value that had not ended, or whose
+        which. So this has the possible leads of each such task: tasks of its value that had not ended, or whose
         submitted tasks (direct or not) had not all ended. A task that waits for the merged one (``after``) waits
         for these, too."""
         self.strays_until_ms = dict(added.strays_until_ms)

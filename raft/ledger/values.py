@@ -163,7 +163,7 @@ def expire(state: LedgerState, command: Expire) -> Done:
 
 
 def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
-    """After a recovery from a backup, the ledger may not know into which lead a task was merged. This notes all
+    """After a recovery from a backup, the ledger may not know into which lead a task was merged. This notes the
     possible leads, so that a task that waits for the merged one waits for each of them."""
     for each in command.merges:
         state.check_ids("merges.ids", each.ids)
@@ -184,7 +184,7 @@ def note_strays(state: LedgerState, command: NoteStrays) -> Done:
     """Notes until when nodes must search all partitions for *strays*: ordered or debounced tasks that may stand
     outside of their value's partition, because their submitter did not know the rule. ``command.order``: the name
     in the rule's ``ordered``, or else the handler's. The search lasts for at least ``command.ms`` from now on; 0
-    only records that a search has found none. Until an order has such a record, nodes must search.
+    asks for no search, as when one has found no stray. Until an order has a record here, nodes must search.
 
     ``command.rules``: each handler's ``per`` and ``ordered`` in the sender's code. A node whose code sets these
     options differently cannot rely on the record, and searches itself."""

@@ -115,8 +115,8 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    After a deploy, a task that has its permit already can get the handler's new limits (raft/ledger/values.py).
    A person's retry that arrives late does not undo a cancel that came after it was sent (``SEEN_ENDS_SINCE``).
    A claim can name other tasks that must be executed first (raft/ledger/claims.py).
-8  A lost node may report that a task went on, after its doubt was resolved as "not executed". The task then becomes
-   executed, or the ledger notes that it may have taken effect twice, or both (raft/ledger/late_reports.py).
+8  A lost node may report that a task went on, after its doubt was resolved as "not executed". The task may then
+   become executed, and the ledger may warn of a second effect (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire (``expires``) before they would. A debounced task that a
    newer one has overtaken, as during a delay, is merged into that one (``SUBMITS_SINCE``).
    Permits that wait for their first claim are counted for each queue. Nodes bound each count, so a paused queue
