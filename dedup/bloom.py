@@ -2,8 +2,8 @@
 
 Double hashing (Kirsch & Mitzenmacher 2006): one 128-bit MurmurHash3 of a key gives two 64-bit numbers a and b, and
 the key's k positions among the m bits are (a + i*b) mod m. A *probe* tests one of them. Double hashing is
-asymptotically as good as k independent hashes, and needs only one. Each cluster has its own seed for the hash, so
-that a stranger cannot prepare keys that collide.
+asymptotically as good as k independent hashes, and needs only one. Each cluster has its own seed for the hash,
+which makes it harder to prepare keys that collide.
 
 Sizing: with n keys in m bits the error rate is p = (1 - e^(-k*n/m))^k, so m = -k*n / ln(1 - p^(1/k)). The filter is
 smallest at k = log2(1/p). But near that minimum its size hardly depends on k, while the time of a query is linear

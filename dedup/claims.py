@@ -96,9 +96,9 @@ class Cancelled(msgspec.Struct, frozen=True, array_like=True, tag="x", gc=False)
 
     fence: int
     by: str
-    """Who or what has cancelled it, in words for people. Code looks for two fixed texts here: EXPIRED for an
-    expiry, and LEAD_FAILED for the failure of a task that it was merged into, or that it waited for
-    (raft/ledger/cancel_causes.py)."""
+    """Who or what has cancelled it, in words for people. Code recognises two causes here
+    (raft/ledger/cancel_causes.py). After an expiry, the text is EXPIRED. If a task has failed that this one was
+    merged into, or waited for, the text begins with LEAD_FAILED."""
     at_ms: int
     """When the task was cancelled. The ledger forgets the task ``closed_retention_ms`` after this time, and its id
     then counts as new. While another task waits for it, or the task log has an unread submit of it (as in a paused

@@ -93,11 +93,10 @@ class Claimer:
         All nodes follow the ledger's classes: they usually keep some slots for short tasks, and run computing ones
         in processes."""
         self._stuck_look_ms = 0
-        """When to look again for handlers with *stuck* tasks (monotonic clock). A task is stuck if it has been at a
-        worker for STUCK_MS, and either that worker has reported on a later task of the same handler, or no worker
-        has reported on that handler in that time. The node's own workers count as one. Short tasks are usually
-        claimed in advance, and queue at the workers. But if a handler has stuck tasks, its tasks are claimed only
-        for free slots, like long tasks."""
+        """When to look again for handlers with *stuck* tasks (monotonic clock). Those are tasks whose workers'
+        reports are overdue; ``Working.stuck`` (node/coordinator/working.py) has the exact measure. Short tasks are
+        usually claimed in advance, and queue at the workers. But if a handler has stuck tasks, its tasks are
+        claimed only for free slots, like long tasks."""
         self.may_delay_settlements = False
         """Each proposal costs all nodes a write to the disk. So a settlement may wait a moment, and go with the
         next claim. That is allowed while proposals come steadily, and no node has asked for prompt news, as for a
@@ -381,13 +380,13 @@ class Claimer:
             part.enter(SliceState.CLAIMING)
             self._lanes.claimed(part)
             self._gate.claimed(lane, scopes, part.count)
-            # ``is_compared``: the log may have several submits of these ids. That holds for ids that are numbers,
-            # and on Kafka for all ids. Without it, the claim's fingerprints are None, and nothing is compared.
-            # ``has_fingerprints``: the claim names a checksum (*fingerprint*) of each task. The ledger keeps the
-            # first one that it gets for an id, and refuses any other. The flag is False for tasks that Oncekeeper
-            # has numbered itself, unless the ledger has ever had a fingerprint for their number, as when another
-            # producer has used it. Their claim has an empty tuple, so the ledger only checks that it knows no
-            # fingerprint for their ids.
+            # ``is_compared``: the log may have several submits of these ids, and the ledger's version can tell them
+            # apart (node/coordinator/waiting/later_submits.py). Without it, the claim's fingerprints are None, and
+            # nothing is compared. ``has_fingerprints``: the claim names a checksum (*fingerprint*) of each task.
+            # The ledger keeps the first one that it gets for an id, and refuses any other. The flag is False for
+            # tasks that Oncekeeper has numbered itself, unless the ledger has ever had a fingerprint for their
+            # number, as when another producer has used it. Their claim has an empty tuple, so the ledger only
+            # checks that it knows no fingerprint for their ids.
             is_compared = later_submits.is_compared(part)
             has_fingerprints = is_compared and later_submits.needs_fingerprints(part)
             alike = lane, scopes, is_keyed(part), lease, window_ms, grace_ms, is_compared, has_fingerprints

@@ -414,7 +414,7 @@ class Dispatcher:
                 self._state.effects.append(m.Release(closing.number, closing.number_at, closing.piece.count))
             else:  # no worker has started the tasks, so ``_ended`` has not freed their slots
                 self._lanes.left(closing.piece)
-            # ``late``: the ledger has not accepted the whole settlement, as when the claim had ended by then.
+            # ``late``: the ledger has not answered SETTLED for all tasks, as when the session had ended by then.
             late = any(span.outcome is not Outcome.SETTLED for _, span in parts)
             if closing.result is not Result.RELEASED:
                 seat = closing.piece.seat

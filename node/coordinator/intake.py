@@ -220,8 +220,9 @@ class Intake:
                 self._route_first(part, span)
 
     def _of_first_submits(self, piece: TaskSlice, span: Span) -> Sequence[TaskSlice]:
-        """The log may have several submits of one id, and only the first may run. Returns the parts that may go on,
-        and disposes of the others."""
+        """The log may have several submits of one id, and only the first one's arguments may run. Returns the parts
+        that may go on, and disposes of the others. An exact repeat may go on, too, because the ledger lets the id
+        run once."""
         if not self._later_submits.may_have_any(piece):
             return (piece,)
         return self._going_on(self._later_submits.fates(piece, span.outcome, self._state.wall_ms))

@@ -88,10 +88,11 @@ stand for several consecutive ids. Its checksum then covers only its counts, bec
 hold up the node."""
 CONTAINER_ITEMS = 32
 """Executed ids that are numbers are stored in blocks of 65,536. For CHECKSUM_ITEMS_MAX, one block counts as this
-many items, because hashing it may take as long as hashing so many rows."""
+many items, because hashing it may take as long as hashing so many rows. Neighbouring full blocks count as one."""
 
-# The function that carries out each kind of command. It checks its whole command first, so a command that is
-# rejected (``BadInput``) is not carried out in part.
+# The function that carries out each kind of command. It checks the command before it changes a task's state, so a
+# command that is rejected (``BadInput``) is not carried out in part. It may have made notes by then, such as the
+# time of the last claim.
 _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.Claim: ledger_claims.claim,
     c.Admit: admit,

@@ -279,7 +279,8 @@ class LimitTable:
 
     def refused(self, ticket: LimitTicket, got: int, version: int) -> None:
         """Gives this ticket to a session that got fewer tasks than it asked for. ``got``: how many it got. If it
-        got any, it has had its turn, and first loses the place that it had."""
+        got any, it has had its turn, and first loses the place that it had. Otherwise it keeps that place, unless
+        the ticket's sort key has changed."""
         if got:
             self.satisfied(ticket.waiter)
         if version >= LIMIT_QUEUE_SINCE:

@@ -134,8 +134,9 @@ class LedgerState:
     """The whole state of one ``Ledger``, which alone may change it."""
 
     FORGET_STEP_MS = 60_000
-    """An id's *retention* is the time for which the ledger remembers it. Its end takes effect only when ledger time
-    reaches the next multiple of this, so that ids are forgotten in batches (raft/ledger/retention.py).
+    """An id's *retention* is the time for which the ledger remembers it. Its end takes effect no sooner than when
+    ledger time reaches the next multiple of this, so that ids are forgotten in batches. It may be much later
+    (raft/ledger/retention.py).
 
     Replicas with different values would forget at different times, and so differ. Only simulations may change
     it."""
@@ -173,8 +174,9 @@ class LedgerState:
         """The ledger's own clock ("ledger time"). It begins at 0, and only ``Advance`` moves it."""
         self.timekeeper = ""
         """The node that proposed the last ``Advance``; "" before the first. A new leader may have measured time
-        that the former one has added already. So an ``Advance`` from another node makes that node the timekeeper,
-        but adds no time except in a catch-up (``database_ms``). Otherwise sessions could end early."""
+        that the former one has added already. So, after the first, an ``Advance`` from another node makes that node
+        the timekeeper, but adds no time except in a catch-up (``database_ms``). Otherwise sessions could end
+        early."""
         self.database_ms = 0
         """Only for containers: their database's clock, about at the last ``Advance``. The ledger's clock stands
         still while no container runs or reaches the database. The next ``Advance`` sees from this how long that has
@@ -228,8 +230,9 @@ class LedgerState:
         """The state of each task that is neither new nor executed."""
         self.steering = Steering()
         """Notes on cancels and reschedules (raft/ledger/steering.py). With them, a person's retry that arrives late
-        does not undo a cancel, and no copy of a rescheduled task starts before the new time. They also name the
-        tasks that may finish their present attempt, but get no further one."""
+        does not undo a cancel, and no copy of a rescheduled task starts before the new time. They also say which
+        reschedule may work on a task, from when a rescheduled task's expiry counts, and which tasks may finish
+        their present attempt, but get no further one."""
         self.run_doubt = RunDoubt()
         """Here a *run* is one call of a workflow. After the task log has lost data, as in a restore from a backup,
         a run may start tasks again that it had started before. This has the time before which such runs were
@@ -313,8 +316,8 @@ class LedgerState:
         (raft/ledger/leaps.py)."""
         self.set_aside: dict[str, SetAside] = {}
         """Schedules as they were before they were deleted or got other times, kept in case the code that declared
-        them comes back. If it does within a day (ASIDE_MS in raft/ledger/schedules.py), they go on from this saved
-        state. By name."""
+        them comes back. If it does within a day of ledger time (ASIDE_MS in raft/ledger/schedules.py), they go on
+        from this saved state. By name."""
         self.declared_index = 0
         """The index of the last entry in which the leader changed the schedules that the application declares. A
         change from a leader that has not seen this entry is refused. 0: there was none."""

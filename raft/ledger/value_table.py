@@ -62,8 +62,8 @@ SUBMITS_SINCE = 8
 """From this version on, the ledger has the tables of ``AddedRow``. One of them, ``submits``, says when each unique
 or debounced task with a permit was submitted, and from when its time until expiry counts."""
 UNCLAIMED_MAX = 32
-"""How many tasks of one value may have a permit while they are not claimed, if its rule does not merge. Otherwise
-one value could fill a node's whole list of tasks that wait for workers."""
+"""While so many tasks of one value have a permit and are not claimed, it gets no further permit, unless its rule
+merges. Without this bound, one value could fill a node's whole list of tasks that wait for workers."""
 PERMITS_MAX = 1_048_576
 """When all values together have this many permits, further tasks must wait. Only a dead letter, or a task in doubt
 that waits for a person, still gets a permit, because after a refusal no node would ask again."""
@@ -129,9 +129,10 @@ class ValueTable:
         """How many permits there are, by handler and rule. By this a node sees that some permits still have a rule
         that a deploy has replaced (node/coordinator/waiting/former_turns.py)."""
         self.unclaimed: dict[tuple[int, str, str], int] = {}
-        """How many permits wait for their first claim (``was_claimed`` is False), by (partition, handler, queue). A
-        node asks for no more permits while such a number is too high. Each queue has its own, so the permits of a
-        paused queue do not block another queue. The queue is "" if it is not known."""
+        """How many permits were not used for a claim yet (``was_claimed`` is False), by (partition, handler,
+        queue). That includes a retry's new permit. A node asks for no more permits while such a number is too high.
+        Each queue has its own, so the permits of a paused queue do not block another queue. The queue is "" if it
+        is not known."""
         self.unclaimed_queues = dict(added.unclaimed_queues)
         """The queue of each task that ``unclaimed`` counts, by id, so that the right count is lowered later. No
         entry: the queue is not known, as always before version 8."""

@@ -47,7 +47,7 @@ class BodyRoom:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max  # for all heavy batches together; the last ones taken may exceed it
         self.total = 0
-        """The bytes of all heavy batches. Between two counts it may be too high."""
+        """The bytes of all heavy batches. It may be too high, above all between two counts."""
         self._streams: Counter[StreamName] = Counter()
         """The same for each stream."""
         self._places: set[tuple[StreamName, int]] = set()

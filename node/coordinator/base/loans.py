@@ -118,7 +118,7 @@ class LentTasks(msgspec.Struct, frozen=True):
     after_order: str = ""
     """A third part of ``batch.after`` that serializing loses. If the awaited tasks make very many separate ranges
     and 16-byte ids, they are sorted to save room, and this text encodes the order in which they were named
-    (oncekeeper/message/after_order.py). Otherwise it is empty."""
+    (oncekeeper/message/after_order.py), or says that it was too long to keep. Otherwise it is empty."""
 
     @classmethod
     def of(cls, piece: TaskSlice, waited_ms: int) -> LentTasks:

@@ -119,8 +119,8 @@ class Closing:
 
     def for_history(self, node: str, late: bool) -> list[Attempt]:
         """Returns the rows for the history. ``node``: the name of the node or remote worker that held the claim.
-        ``late``: the ledger has not accepted the settlement, as when the claim or its holder's session had ended by
-        then."""
+        ``late``: the ledger's answer was not SETTLED, as when the holder's session had ended by then. The ledger
+        may still have used the report to decide whether the tasks took effect."""
         batch = self.piece.batch
         ending = Ending.LAPSED if late else _ENDINGS[self.result]
         cause = None
