@@ -14,6 +14,7 @@ from oncekeeper.chaos.simulation.workload import POLICY, TOIL
 from oncekeeper.chaos.simulation.world import PARTITIONS
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.raft.stored.rows import LEAD_MS
 from oncekeeper.worker.messages import Work
 
 IDLE = 22
@@ -83,7 +84,17 @@ class Crowder(SimulatedUser):
             self.clients.busy == 1
             and not world.open_tasks()
             and world.scheduler.now > world.struck_s + CALM_S
+            and not self._awaits_leader()
         )
+
+    def _awaits_leader(self) -> bool:
+        """Whether a killed container may still own partitions. Its successor has another name, so only a leader
+        ends its session. If it was the leader itself, the next one comes after LEAD_MS, and no later."""
+        world = self.clients.world
+        node = world.processes[world.names[0]].node
+        if node is None or not world.options.diskless or len(node.ledger.sessions) <= len(world.names):
+            return False
+        return world.scheduler.now < max(world.healed_s, world.struck_s) + LEAD_MS / 1000
 
     def _store(self, row: TaskBatch) -> None:
         world = self.clients.world
