@@ -30,9 +30,9 @@ class SubmitTimes(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the task was appended to the task log again: by a person's retry, or by a node when the task's delay
     was over. Then its offset does not tell when it was submitted."""
     passes: bool = False
-    """Whether this task may be overtaking an earlier one of its value, which still waits for its time or for other
-    tasks. With ``debounce`` the ledger remembers for a while which task of a value was executed last, so that an
-    earlier one does not run after it. This flag makes the ledger remember that for longer
+    """Whether this task may be overtaking an earlier one of its value, which is in doubt, or still waits for its
+    time or for other tasks. With ``debounce`` the ledger remembers for a while which task of a value was executed
+    last, so that an earlier one does not run after it. This flag makes the ledger remember that for longer
     (raft/ledger/last_runs.py)."""
 
 

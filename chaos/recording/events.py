@@ -179,7 +179,8 @@ class Merged(HistoryEvent, frozen=True):
     into: TaskId
     t_ns: int = 0
     is_late: bool = False
-    """It has asked to run under ``debounce``, after a delay, a wait for other tasks, or a retry by a person."""
+    """It has asked to run under ``debounce``, after a delay, a wait for other tasks, or a retry by a person. Or its
+    doubt has just ended."""
 
 
 class MergeEnded(HistoryEvent, frozen=True):

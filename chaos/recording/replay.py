@@ -133,12 +133,17 @@ def decisions_of(effects: Effects) -> Iterator[h.Decision]:
                 yield from (h.Cancelled(index, task_id) for task_id in ids)
             case TasksMerged(ids, into, had_permit):
                 for task_id in ids:
-                    yield h.Merged(index, task_id, into, is_late=task_id in late and not had_permit)
+                    is_late = (task_id in late and not had_permit) or _was_in_doubt(effects, task_id)
+                    yield h.Merged(index, task_id, into, is_late=is_late)
             case MergeEnded(ids, into, _, is_executed):
                 yield from (h.MergeEnded(index, task_id, into, is_executed) for task_id in ids)
                 told.append(ids)  # the event Deleted may follow
             case _:
                 pass
+
+
+def _was_in_doubt(effects: Effects, task_id: TaskId) -> bool:
+    return any(type(event) is Resolved and task_id in event.ids for event in effects.events)
 
 
 def _late_debounced(proposal: c.Proposal) -> Iterator[TaskId]:

@@ -97,7 +97,7 @@ class ValueTask:
     @property
     def may_be_late(self) -> bool:
         """Whether it is debounced, and a newer task may have got its turn first."""
-        has_waited = self.batch.due_ms or self.batch.after or self.was_retried
+        has_waited = self.batch.due_ms or self.batch.after or self.stands_alone
         return bool(self.rule.debounce_ms and has_waited)
 
     def was_submitted_before(self, other: ValueTask) -> bool:
@@ -259,8 +259,8 @@ class ExpectedValues:
                 self._check_order(task, others)
             if task.rule.unique == "unfinished":
                 self._check_is_alone(task, started)
-            if task.rule.debounce_ms and task.has_newest_ledger and not task.was_restored:
-                self._check_is_newest(task, started)
+            if task.rule.debounce_ms and task.has_newest_ledger:
+                self._check_is_newest(task, others)
             if task.rule.debounce_ms and not task.stands_alone and self._slowest_ms():
                 self._check_burst_is_over(task, line)
             self._limits.enter(task.scopes, *(each.id for each in started[-3:]), task_id)
@@ -302,9 +302,10 @@ class ExpectedValues:
             if other.has_turn and self.state(other) not in TERMINAL and not may_overlap:
                 self._violated(MERGES, task, "starts, although {} is unfinished", other)
 
-    def _check_is_newest(self, task: ValueTask, started: list[ValueTask]) -> None:
-        for other in started:
-            if self.state(other) is LifeStage.EXECUTED and self._has_older_arguments(task, other):
+    def _check_is_newest(self, task: ValueTask, others: list[ValueTask]) -> None:
+        for other in others:
+            is_done = self.state(other) is LifeStage.EXECUTED or other.was_restored
+            if other.has_effect and is_done and self._has_older_arguments(task, other):
                 self._violated(MERGES, task, "starts after {}, whose arguments are newer", other)
 
     def _check_burst_is_over(self, task: ValueTask, line: list[ValueTask]) -> None:

@@ -179,7 +179,7 @@ class TasksMerged(msgspec.Struct, frozen=True, array_like=True, tag="tm"):
     ids: Ids
     into: TaskId
     had_permit: bool = False
-    """Only with debounce. True: the task in ``ids`` had the value's permit but no claim yet, and the newer task
+    """Only with debounce. True: the task in ``ids`` was waiting with the value's permit, and the newer task
     ``into`` has replaced it. The replaced task may have a row in the table of delayed tasks, which the leader then
     tries to delete (node/leader/delay_cleaner.py)."""
 

@@ -21,7 +21,9 @@ from typing import Any
 
 import msgspec
 
+from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.submits import SubmitOrder
+from oncekeeper.raft.ledger.permit import is_surely_before
 
 EXPECTED_MAX = 131_072
 """How many values are remembered for which a late task is expected. The one that was expected longest ago is
@@ -54,6 +56,11 @@ class LastRuns:
     def of(self, key: bytes) -> SubmitOrder | None:
         return self._expected.get(key) or self._recent.get(key)
 
+    def newer_than(self, key: bytes, task: SubmitOrder) -> TaskId | None:
+        """Returns the value's last executed task, if that was submitted after ``task``."""
+        run = self.of(key)
+        return run.id if run is not None and is_surely_before(task, run) else None
+
     def expect(self, key: bytes) -> None:
         """Notes that a task of this value may ask for a permit much later. The value's last run is then kept until
         EXPECTED_MAX other values were expected, however many run meanwhile."""
@@ -61,6 +68,8 @@ class LastRuns:
         _keep_longest(self._expected, key, EXPECTED_MAX)
 
     def executed(self, key: bytes, task: SubmitOrder) -> None:
+        if self.newer_than(key, task) is not None:
+            return  # after a recovery from a backup, the ledger may learn of two runs in the wrong order
         if key in self._expected:
             self._expected[key] = task
         else:

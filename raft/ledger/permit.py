@@ -20,9 +20,9 @@ from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 
 CLOCKS_APART_MS = 5_000
-"""By how much two clocks may differ without harm. This margin is added when the ledger checks whether a debounced
-task that comes late (as after a delay) was submitted before its value's last executed one, and when ledger time is
-used to end a debounce. Ledger time moves in steps of usually at most a second, so this covers a step, too."""
+"""By how much two clocks may differ without harm. This margin is added in ``is_surely_before``, and when ledger
+time is used to end a debounce. Ledger time moves in steps of usually at most a second, so this covers a step,
+too."""
 
 
 class Permit(msgspec.Struct, array_like=True, gc=False):
@@ -82,3 +82,10 @@ def order_of(permit: Permit, submit: SubmitTimes) -> SubmitOrder:
     """Returns the data by which to tell which of two tasks was submitted first. It lacks the offset if the task was
     appended to the log again (``has_moved``), because the new offset says nothing about the submit."""
     return SubmitOrder(permit.id, submit.at_ms, permit.partition, None if submit.has_moved else permit.offset)
+
+
+def is_surely_before(task: SubmitOrder, other: SubmitOrder) -> bool:
+    """Like ``SubmitOrder.is_before``, but the clocks must not contradict the offsets by more than CLOCKS_APART_MS.
+    Offsets begin at 0 again if Kafka's topic is created anew. And after a recovery, the ledger may not know that a
+    task's offset is that of a person's retry."""
+    return task.is_before(other) and task.at_ms <= other.at_ms + CLOCKS_APART_MS

@@ -25,6 +25,7 @@ node that claims it next makes it a *dead letter* (a task that has failed for go
 
 A task becomes cancelled instead of waiting if somebody has made this attempt its last (``Cancel.after_attempt``).
 So does a task whose holder was told to stop it (``Cancel.running``), unless its doubt was left to a person since.
+A debounced task is merged into a newer one instead, if that may have run already (raft/ledger/merges.py).
 
 Only the holder can testify (a remote worker through a node), in the incarnation that had the claim or a later one.
 Each incarnation can testify once about a suspect; its later testimonies change nothing. A suspect lists only the
@@ -72,6 +73,7 @@ from oncekeeper.raft.ledger.commands import Fact, Rule, Testify, Testimony, Verd
 from oncekeeper.raft.ledger.events import TESTIMONY, Freed, Resolved, Suspected, Testified
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.late_reports import hear_late, overrule
+from oncekeeper.raft.ledger.merges import merge_overtaken
 from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState, TaskValue
 
@@ -215,8 +217,14 @@ def take_report(
         _failed(state, ids, suspect, gave_up=report.fact is Fact.GAVE_UP)
     due_ms = state.now_ms + report.delay_ms
     state.move(ids, count, suspect, Waiting(suspect.fence, attempt, due_ms, TESTIMONY, state.now_ms))
-    state.events.append(Freed(ids))
+    _free(state, ids)
     return True
+
+
+def _free(state: LedgerState, ids: Ids) -> None:
+    """Tells the nodes that these former suspects may run again, unless newer tasks replace them (debounce)."""
+    state.events.append(Freed(ids))
+    merge_overtaken(state, ids)
 
 
 def _failed(state: LedgerState, ids: Ids, suspect: Suspect, gave_up: bool) -> None:
@@ -271,4 +279,4 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         # The attempt's number grows even without a failure, because it counts the times that the task may have
         # started.
         state.move(ids, count, suspect, Waiting(suspect.fence, suspect.attempt + 1, due_ms, "ruled", now))
-        state.events.append(Freed(ids))
+        _free(state, ids)

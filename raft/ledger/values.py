@@ -41,7 +41,7 @@ open task that has expired stands for no new one: it is cancelled when the new o
 **Older arguments must not run last.** A debounced task may ask late, because it has waited or a person has retried
 it. So for debounced tasks the ledger does compare offsets and submit times. It merges the late task into a newer
 one of its value, even if that one has started or was executed. It remembers the last executed task only for a
-limited number of values (raft/ledger/last_runs.py).
+limited number of values (raft/ledger/merges.py, raft/ledger/last_runs.py).
 
 A merged task does not run. It counts as executed when its lead is executed, and is cancelled if the lead dies or is
 cancelled; a person can then retry it. Another task may wait for the merged one, and for all tasks that the merged
@@ -62,7 +62,7 @@ from msgspec.structs import replace
 from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, Waiting, cut
 from oncekeeper.dedup.ids import KEY_BYTES, NO_IDS, Ids, TaskId, ids_of
 from oncekeeper.dedup.runmap import in_spans
-from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.raft.ledger.answers import Answered, Done, Outcome, Span, put
@@ -76,10 +76,11 @@ from oncekeeper.raft.ledger.commands import (
     NoteLostMerges,
     NoteStrays,
 )
-from oncekeeper.raft.ledger.events import Deleted, TasksMerged
+from oncekeeper.raft.ledger.events import Deleted
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
-from oncekeeper.raft.ledger.permit import CLOCKS_APART_MS, Permit, order_of
+from oncekeeper.raft.ledger.merges import keep_fresh, merge_into, merge_into_newer
+from oncekeeper.raft.ledger.permit import Permit
 from oncekeeper.raft.ledger.queues import cancel
 from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.suspects import standing
@@ -279,7 +280,7 @@ def _queue_of(state: LedgerState, command: Admit) -> str:
 
 def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> Outcome:
     """Gives a permit to the command's task with the index ``at``, or merges it. SETTLED: it has a permit. LIMITED:
-    none is free. For the other outcomes, see ``_merge_into_newer`` and ``_merge``."""
+    none is free. MERGED: another task runs in its place. A late debounced task may also get EXECUTED or HELD."""
     values = state.values
     rule = command.rule
     if task_id in values.permits:
@@ -305,13 +306,14 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
         state.note_work()
         permit.first_ms = permit.last_ms = command.times_ms[at]
     submit = _submit_of(state, command, at, task_id)
-    if submit is not None and rule.debounce_ms and not permit.was_claimed:
+    if submit is not None and rule.debounce_ms:
         if submit.passes:
-            # This task may be overtaking an older one of its value, which still waits for its time or for other
-            # tasks. Have the ledger remember the value's last run for longer, so that the older task does not run
-            # after it.
+            # This task may be overtaking an older one of its value, which is in doubt, or still waits for its time
+            # or for other tasks. Have the ledger remember the value's last run for longer, so that the older task
+            # does not run after it.
             values.last_runs.expect(key)
-        if _is_late(submit) and (outcome := _merge_into_newer(state, permit, submit)) is not None:
+        may_merge = _is_late(submit) and not permit.was_claimed
+        if may_merge and (outcome := merge_into_newer(state, permit, submit)) is not None:
             return outcome
     if rule.merges and _is_untouched(state, task_id):
         if (other := values.open_permit(key)) is None:
@@ -335,9 +337,9 @@ def _admit_one(state: LedgerState, command: Admit, task_id: TaskId, at: int) -> 
         values.queues[task_id] = command.queue
     if rule.debounce_ms and permit.was_claimed:
         # The permits of a value must be in the order of the submits, because only the first can be claimed. This
-        # task is a suspect (``was_claimed``), and those are never merged. After a recovery, it may ask when a newer
-        # task has a permit already, so it must be moved before that one. Other tasks need no sorting: they ask in
-        # the order of the log, or are late and were compared with the newer ones above.
+        # task is a suspect (``was_claimed``), and is not merged while the doubt lasts. After a recovery, it may ask
+        # when a newer task has a permit already, so it must be moved before that one. Other tasks need no sorting:
+        # they ask in the order of the log, or are late and were compared with the newer ones above.
         values.put_before_newer(permit)
     return Outcome.SETTLED
 
@@ -358,44 +360,6 @@ def _is_late(submit: SubmitTimes) -> bool:
     """Whether a newer task may have got its permit first: this one had a delay or waited for other tasks
     (``has_waited``), or was appended to the log again (``has_moved``)."""
     return submit.has_waited or submit.has_moved
-
-
-def _merge_into_newer(state: LedgerState, late: Permit, submit: SubmitTimes) -> Outcome | None:
-    """Merges a late debounced task into a newer one that was executed (EXECUTED), or has a permit (MERGED).
-
-    Returns None if the ledger knows of no such task, and HELD if the node must ask again later."""
-    values = state.values
-    order = order_of(late, submit)
-    last = values.last_runs.of(late.key)
-    if last is not None and _is_outdated_by(order, last):
-        # The newer task has ended, and has no permit. Make a temporary permit with its id, merge the late task into
-        # that, and at once count the late task as executed.
-        lead = replace(late, id=last.id)
-        _merge_into(state, late.id, lead)
-        del values.leads[lead.merge]
-        state.end_merged(lead, is_executed=True)
-        return Outcome.EXECUTED
-    outcome = None
-    for other in reversed([*values.holders(late.key)]):
-        known = values.submits.get(other.id) or SubmitTimes(other.last_ms, 0)
-        if not order.is_before(order_of(other, known)):
-            continue
-        if state.stopped.get(other.id) is None:
-            _merge_into(state, late.id, other)
-            _keep_fresh(state, other, submit)
-            return Outcome.MERGED
-        # Somebody has cancelled the newer task while it runs. If the late task were merged into it, the late task
-        # would be cancelled, too. But the late task must not run either, if the newer one is executed after all. So
-        # the late task waits.
-        outcome = Outcome.HELD
-    return outcome
-
-
-def _is_outdated_by(task: SubmitOrder, run: SubmitOrder) -> bool:
-    # ``run`` is the value's last executed task, and ``is_before`` compares offsets if it can. But if Kafka's topic
-    # was created again since that run, offsets have begun at 0 again, and a new task seems older. So the task also
-    # must not have been submitted after ``run``, allowing CLOCKS_APART_MS (5 s) for clocks that differ.
-    return task.is_before(run) and task.at_ms <= run.at_ms + CLOCKS_APART_MS
 
 
 def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, other: Permit) -> bool:
@@ -466,15 +430,15 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
         is_newer = submit.at_ms >= own.at_ms
     else:
         is_newer = new.last_ms >= old.last_ms
-    # A late debounced task gets here only if ``_merge_into_newer`` has found no newer one.
+    # A late debounced task gets here only if ``merge_into_newer`` has found no newer one.
     is_newer |= submit is not None and _is_late(submit)
     if not (new.rule.debounce_ms and is_newer):
-        _merge_into(state, new.id, old)
-        _keep_fresh(state, old, submit)
+        merge_into(state, new.id, old)
+        keep_fresh(state, old, submit)
         return Outcome.MERGED
     if submit is not None:
         values.submits[new.id] = submit
-        _keep_fresh(state, new, values.submits.get(old.id))
+        keep_fresh(state, new, values.submits.get(old.id))
     values.remove([old])
     new.is_open = True
     new.merge = old.merge
@@ -482,25 +446,5 @@ def _merge(state: LedgerState, new: Permit, submit: SubmitTimes | None, old: Per
     new.first_ms = min(old.first_ms, new.first_ms)
     new.last_ms = max(old.last_ms, new.last_ms)
     values.add([new], queue)
-    _merge_into(state, old.id, new, had_permit=True)
+    merge_into(state, old.id, new, had_permit=True)
     return Outcome.SETTLED
-
-
-def _keep_fresh(state: LedgerState, lead: Permit, merged: SubmitTimes | None) -> None:
-    """Puts off the lead's expiry, so that it does not expire before the task that was merged into it would.
-    ``merged``: that task's times; None if they are unknown."""
-    submits = state.values.submits
-    if merged is not None and merged.expires_from_ms > state.values.expires_from_ms(lead.id):
-        # A lead that got its permit before SUBMITS_SINCE has no entry in ``submits``. Then ``last_ms`` serves as
-        # its submit time. The 0 is ``expires_from_ms``, which is replaced at once.
-        own = submits.get(lead.id) or SubmitTimes(lead.last_ms, 0)
-        submits[lead.id] = replace(own, expires_from_ms=merged.expires_from_ms)
-
-
-def _merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_permit: bool = False) -> None:
-    """``had_permit``: the task had the value's permit, until ``lead`` replaced it (debounce)."""
-    ids = ids_of([task_id])
-    task_state = state.states.get(task_id)
-    fence = task_state.fence if task_state is not None and state.version >= SUBMITS_SINCE else 0
-    state.move(ids, 1, task_state, MergedTask(fence, state.values.merge_number(lead)))
-    state.events.append(TasksMerged(ids, lead.id, had_permit))

@@ -289,3 +289,49 @@ def test_a_wrong_request_changes_nothing(command, cause):
     assert isinstance(answer, Rejected)
     assert cause in answer.reason
     assert not it.ledger.values.permits
+
+
+def two_in_doubt():
+    """Task 1 was merged into 2. Then a recovery has put 2 and the newer task 3 in doubt."""
+    it = Values(DEBOUNCED)
+    it.raise_version(SUBMITS_SINCE)
+
+    def admit(task_id):
+        submits = (SubmitTimes(task_id, task_id),)
+        it.do(Admit(ids_of([task_id]), "h", DEBOUNCED, A, 0, (task_id,), (task_id,), submits=submits))
+
+    admit(1)
+    admit(2)
+    recovery = it.join("recovery")
+    it.claim(recovery, ids_of([2, 3]))
+    it.do(Leave(recovery))
+    admit(3)
+    return it
+
+
+@pytest.mark.parametrize("first", [2, 3])
+@pytest.mark.parametrize(
+    ("newer", "result", "states"),
+    [
+        (Verdict.EXECUTED, None, ["executed"] * 3),
+        (Verdict.NOT_EXECUTED, Result.DONE, ["executed"] * 3),
+        (Verdict.NOT_EXECUTED, Result.DEAD, ["cancelled", "cancelled", "dead"]),
+    ],
+)
+def test_a_debounced_task_that_did_not_run_ends_with_a_newer_one_that_may_have(first, newer, result, states):
+    it = two_in_doubt()
+    for task_id in (first, 5 - first):
+        it.do(Rule(ids_of([task_id]), newer if task_id == 3 else Verdict.NOT_EXECUTED, "ann"))
+        it.ledger.check_invariants()
+    if result is not None:
+        assert it.start(2, 3) == [MERGED, GRANTED]
+        it.end(3, result)
+    it.ledger.check_invariants()
+    assert (it.states(1, 2, 3), it.ledger.values.permits) == (states, {})
+
+
+def test_the_newest_run_of_a_value_is_remembered_although_an_older_one_is_resolved_later():
+    it = two_in_doubt()
+    for task_id in (3, 2):
+        it.do(Rule(ids_of([task_id]), Verdict.EXECUTED, "ann"))
+    assert it.ledger.values.last_runs.of(A).id == 3
