@@ -16,6 +16,7 @@ The copy does not know what happened after it was made, in the *lost time*. The 
    If such a task has a second copy that waits, it is in doubt: it may have run at the first place.
    They count as executed, except for dead tasks that were never appended again: their letters were closed.
    Tasks in doubt have ended, too, if the history in PostgreSQL has an attempt that finished after their submit.
+   Of debounced tasks, the ledger also learns which is the newest that may have run (debounced_tasks.py).
 4. Schedules fire for the times that they have missed. These tasks are in doubt, because they may have been fired
    in the lost time, too. If the log may be a copy, so are the steps that older runs of workflows start from now
    on (raft/ledger/run_doubts.py).
@@ -59,6 +60,7 @@ from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.effects.retrying_log import RetryingLog
 from oncekeeper.node.history.model import Finished, HistoryAway, SearchTooLong
 from oncekeeper.node.leader.schedule_firer import Append
+from oncekeeper.node.recovery.debounced_tasks import DebouncedTasks
 from oncekeeper.node.recovery.lost_merges import ENDED, LostMerges
 from oncekeeper.node.recovery.noted_children import noted_children
 from oncekeeper.node.recovery.parked_permits import admissions_of
@@ -69,6 +71,7 @@ from oncekeeper.node.session.generation import LEASE_MS
 from oncekeeper.node.telemetry.stall import NOT_IN_LOG
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import (
+    Admit,
     Cancel,
     Close,
     DoubtRuns,
@@ -123,24 +126,29 @@ class TaskRecovery:
                     await self.claims.hold(part, HELD_WITHOUT_MESSAGE, reason)
         committed = await self.log.run(lambda log: log.committed())
         merges = LostMerges(self.ledger, self.log, self._found)
+        debounced = DebouncedTasks(self.ledger, self.proposer, self.claims, now_ms)
         unretried: RunMap[bool] = RunMap()
         passed = [
             each
             for number, end in committed.items()
-            for each in await self._passed(number, end, lost, merges, unretried)
+            for each in await self._passed(number, end, lost, merges, debounced, unretried)
         ]
         # Read the ends of the partitions last, because tasks move there from the stores.
         await self._doubt_delayed(tuple(committed), lost)
-        await self._restore_parked(min(committed, default=0))
+        stand_ins = await self._restore_parked(min(committed, default=0))
         for partition, offset in committed.items():
-            await self._doubt_partition(partition, offset, lost)
+            await self._doubt_partition(partition, offset, lost, debounced)
         await self._hold_dependents(merges, committed, now_ms)
         await self._hold_unparked()
         # Not the parked ones: a person may have freed one by now, and no node would read it once it is in doubt.
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self.claims.doubt(self._unparked(self._without_postponed(copies, lost)))
         await self._close_letters(ids for ids, is_unretried in unretried.items() if is_unretried)
+        await debounced.admit_last_runs(self._found.__contains__, lost.due_ms)
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
+        await debounced.admit_suspects()
+        for admit in stand_ins:  # these change nothing for a task that has just got its permit
+            await self.proposer.propose((admit,))
         await self._doubt_runs(lost, (submitted_ms for _, submitted_ms in self._submitted_ms.items()))
         await self.fire(lost.due_ms, partial(self._store_firings, lost))
         ended += await self._end_finished()
@@ -188,7 +196,9 @@ class TaskRecovery:
 
     # --- tasks that wait ----------------------------------------------------------------------------------------
 
-    async def _doubt_partition(self, partition: int, offset: int, lost: UnrecordedTime) -> None:
+    async def _doubt_partition(
+        self, partition: int, offset: int, lost: UnrecordedTime, debounced: DebouncedTasks
+    ) -> None:
         """A task that was moved to an earlier time may have run, although its message is not due. Its row is
         deleted then. So after a reschedule, only a row shows that a task still waits."""
         async for entries in partition_pages(self.log, partition, offset):
@@ -196,6 +206,7 @@ class TaskRecovery:
             as_before = []
             perhaps_moved = []
             for item, row in entries:
+                debounced.note(item)
                 if row is None and lost.has_reschedules:
                     perhaps_moved.append((item, lost.submitted(item)))
                 elif row is None and item.batch.due_ms >= lost.due_ms:
@@ -269,14 +280,21 @@ class TaskRecovery:
         has_counted = known.since_ms + LEASE_MS <= self.ledger.now_ms
         return known.why == "retry" and has_counted and known.due_ms >= lost.retries_ms
 
-    async def _restore_parked(self, partition: int) -> None:
-        """Makes the ledger know the parked tasks. It may have forgotten why they were parked, or that they were."""
+    async def _restore_parked(self, partition: int) -> list[Admit]:
+        """Makes the ledger know the parked tasks. It may have forgotten why they were parked, or that they were.
+        Gives ordered ones their permits. Returns the requests for debounced ones, because these should rather get
+        permits with their real offsets, if the log still has their messages."""
+        debounced = []
         async for tasks in pages(self.log.run, ParkedCursor(PAGE)):
             self._find([ids := ids_of(task.id for task in tasks)])
             self._parked.add(ids, 0)
             await self._restore_page(tasks, WAS_PARKED)
             for admit in admissions_of(tasks, partition) if self.ledger.version >= VALUES_SINCE else ():
-                await self.proposer.propose((admit,))
+                if admit.rule.debounce_ms:
+                    debounced.append(admit)
+                else:
+                    await self.proposer.propose((admit,))
+        return debounced
 
     async def _restore_page(self, tasks: Sequence[ParkedTask], reason: str) -> None:
         dead = []
@@ -307,7 +325,13 @@ class TaskRecovery:
     # --- tasks that have ended ----------------------------------------------------------------------------------
 
     async def _passed(
-        self, partition: int, end: int, lost: UnrecordedTime, merges: LostMerges, unretried: RunMap[bool]
+        self,
+        partition: int,
+        end: int,
+        lost: UnrecordedTime,
+        merges: LostMerges,
+        debounced: DebouncedTasks,
+        unretried: RunMap[bool],
     ) -> list[tuple[Ids, Ids]]:
         """Returns the tasks below the committed position that wait for no time, and that have not ended in the
         ledger. They have ended, or were stored elsewhere. Each pair has some of these ids, and those among them
@@ -316,6 +340,7 @@ class TaskRecovery:
         found: list[tuple[Ids, Ids]] = []
         async for entries in partition_pages(self.log, partition, 0, end):
             for item, row in entries:
+                debounced.note(item)
                 ids = item.batch.ids
                 if row is not None:
                     self._find([ids])

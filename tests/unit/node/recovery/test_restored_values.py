@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, keyed_id
+from oncekeeper.dedup.submits import SubmitTimes
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
@@ -109,9 +110,10 @@ def test_a_parked_task_that_a_person_frees_during_the_recovery_stays_free(
     restored.log.park([ParkedTask("suspect", FIRST, encode_task(task), "in doubt", COPIED_MS)])
     restore_parked = TaskRecovery._restore_parked
 
-    async def then_rule(recovery, partition):
-        await restore_parked(recovery, partition)
+    async def then_rule(*given):
+        stand_ins = await restore_parked(*given)
         driver.do(Rule(run_of(FIRST), Verdict.NOT_EXECUTED, "ann"))
+        return stand_ins
 
     monkeypatch.setattr(TaskRecovery, "_restore_parked", then_rule)
     restored.recover()
@@ -389,3 +391,26 @@ def test_a_second_recovery_does_not_keep_the_leads_of_the_first_for_longer(resto
     driver.pass_ms(driver.ledger._state.FORGET_STEP_MS + 1_000)
     leads = [driver.ledger.values.lost_leads.of(run_of(each)) for each in (SECOND, PARENT)]
     assert leads == [NO_IDS, run_of(OTHER)]
+
+
+@pytest.mark.parametrize("is_parked", [False, True])
+@pytest.mark.parametrize("has_permit", [False, True])
+def test_a_lead_still_runs_if_the_task_that_it_replaced_has_a_later_submit_time(
+    restored, has_permit, is_parked
+):
+    """Their transactions overlapped, so the order of the log is not that of the clocks."""
+    replaced = task(SECOND, per=DEBOUNCED.text, submitted_ms=COPIED_MS + 1)
+    lead = task(FIRST, per=DEBOUNCED.text)
+    (at,) = restored.log.append([replaced])
+    restored.log.commit({at.partition: at.base + 1})
+    restored.log.append([lead])
+    if has_permit:
+        (key,) = value_keys(DEBOUNCED, "h", [b"{}"])
+        submits = (SubmitTimes(COPIED_MS + 1, COPIED_MS + 1),)
+        place = at.partition, (at.base,)
+        restored.driver.do(Admit(replaced.ids, "h", DEBOUNCED, key, *place, (COPIED_MS,), submits=submits))
+    if is_parked:
+        restored.log.park([ParkedTask("suspect", FIRST, encode_task(lead), "in doubt", COPIED_MS)])
+    restored.recover()
+    restored.driver.do(Rule(run_of(FIRST), Verdict.NOT_EXECUTED, "ann"))
+    assert restored.driver.ledger.describe(FIRST).state == "waiting"
