@@ -65,6 +65,7 @@ from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue
 from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
+from oncekeeper.raft.ledger.transitions import execute, move, remember
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
 
 AFTER_SINCE = 7
@@ -218,7 +219,7 @@ def _grant_within(
         ids = ids.part(0, granted)
         attempt = 1 if old is None else old.attempt
         grace_ms = command.grace_ms if state.version >= GRACES_SINCE else 0
-        state.move(ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt, grace_ms))
+        move(state, ids, granted, old, OpenClaim(state.index, _holder(state, command), attempt, grace_ms))
         put(spans, granted, Outcome.GRANTED, state.index, attempt)
         if command.needs_permit and state.version >= VALUES_SINCE:
             state.values.started(ids, state.index, command.start_within_ms)
@@ -326,7 +327,7 @@ def _away(state: LedgerState, ids: Ids, fence: int, ms: int) -> None:
         before_ms = past.away_until_ms if past.away_fence == fence else 0
         return replace(past, away_fence=fence, away_until_ms=max(before_ms, until_ms))
 
-    state.remember(ids, longer)
+    remember(state, ids, longer)
 
 
 def settle(state: LedgerState, command: Settle) -> Answered:
@@ -380,14 +381,14 @@ def _settle_part(state: LedgerState, session: int, settlement: Settlement, spans
 def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, claim: OpenClaim) -> None:
     result = settlement.result
     if result is Result.DONE:
-        state.execute(ids, count, claim)
+        execute(state, ids, count, claim)
         return
     if result is Result.DOUBT:
         _doubt(state, settlement, ids, count, claim)
         return
     now = state.now_ms
     if result is Result.DEAD:
-        state.move(ids, count, claim, Dead(claim.fence, claim.attempt, now))
+        move(state, ids, count, claim, Dead(claim.fence, claim.attempt, now))
         return
     if result is Result.RETRY:
         waiting = Waiting(claim.fence, claim.attempt + 1, now + settlement.delay_ms, "retry", now)
@@ -398,7 +399,7 @@ def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
             state.limits.never_started(ids, claim.fence)
         if state.values.permits:
             state.values.never_started(ids, claim.fence)
-    state.move(ids, count, claim, waiting)
+    move(state, ids, count, claim, waiting)
     state.events.append(Freed(ids))
 
 
@@ -419,7 +420,7 @@ def _doubt(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         # incarnation may learn more from what the workers have left on disk.
         testified=(session.incarnation,),
     )
-    state.move(ids, count, claim, suspect)
+    move(state, ids, count, claim, suspect)
     state.events.append(Suspected(ids, claim.fence, session.node, session.incarnation, "doubt"))
     state.events.append(Testified(ids, claim.fence, session.node, _fact_of_doubt(state, settlement)))
     _remember_doubt(state, settlement, ids)
@@ -445,7 +446,7 @@ def _remember_doubt(state: LedgerState, settlement: Settlement, ids: Ids) -> Non
     # The task was lost with a process that it SHARED with other tasks, so nobody knows which of them is to blame.
     # From now on it runs apart, in a process of its own.
     if settlement.lost is Lost.SHARED:
-        state.remember(ids, lambda past: replace(past, runs_apart=True))
+        remember(state, ids, lambda past: replace(past, runs_apart=True))
     if settlement.delay_ms:  # with DOUBT: how long an outside program may still run the task
         _away(state, ids, settlement.fence, settlement.delay_ms)
 

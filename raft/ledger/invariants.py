@@ -1,6 +1,6 @@
 """Checks that the parts of a ledger's state agree. It is slow, and made for tests and simulation.
 
-In production, the functions in raft/ledger/state.py check only the ids that they change.
+In production, the functions in raft/ledger/transitions.py check only the ids that they change.
 
 The *ledger* is the replicated record of tasks. An id's *value* is its state there, and its *home* is the
 ``IdIndex`` that lists it, if any, such as its holder's claims. A *claim* is the right to run a task, and its

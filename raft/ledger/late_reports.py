@@ -35,6 +35,7 @@ from oncekeeper.raft.ledger.commands import Dismiss, Fact, Verdict
 from oncekeeper.raft.ledger.events import TESTIMONY, Resolved, Testified
 from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState
+from oncekeeper.raft.ledger.transitions import execute
 
 ENTRIES_MAX: Final = 65_536
 """Once a minute, the ledger drops overruled claims until at most this many are left; consecutive ids of one claim
@@ -69,7 +70,7 @@ def _went_on(state: LedgerState, ids: Ids, claim: Overruled, has_finished: bool)
     lost = claim.suspect
     for part, count, value in state.parts(ids):
         if has_finished and isinstance(value, Waiting | Suspect):
-            state.execute(part, count, value)
+            execute(state, part, count, value)
             reason = f"{lost.node}: finished after all"
             state.events.append(Resolved(part, lost.fence, Verdict.EXECUTED, TESTIMONY, reason))
         is_once = has_finished and isinstance(value, Waiting)

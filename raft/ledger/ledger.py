@@ -20,7 +20,7 @@ else.
 ``apply`` first looks up the *token* of a proposal: its proposer's id and its sequence number. A known token gets
 its first answers again, and changes nothing. So it is safe to repeat a proposal while its token is remembered
 (raft/ledger/tokens.py has the limits). ``_RULES`` names the function for each command. The state is in
-raft/ledger/state.py.
+raft/ledger/state.py, and the rules change that of a task through raft/ledger/transitions.py.
 """
 
 from __future__ import annotations

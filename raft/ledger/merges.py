@@ -25,6 +25,7 @@ from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.events import TasksMerged
 from oncekeeper.raft.ledger.permit import Permit, is_surely_before, order_of
 from oncekeeper.raft.ledger.state import LedgerState
+from oncekeeper.raft.ledger.transitions import end_merged, move
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
 
 
@@ -33,7 +34,7 @@ def merge_into(state: LedgerState, task_id: TaskId, lead: Permit, had_permit: bo
     ids = ids_of([task_id])
     task_state = state.states.get(task_id)
     fence = task_state.fence if task_state is not None and state.version >= SUBMITS_SINCE else 0
-    state.move(ids, 1, task_state, MergedTask(fence, state.values.merge_number(lead)))
+    move(state, ids, 1, task_state, MergedTask(fence, state.values.merge_number(lead)))
     state.events.append(TasksMerged(ids, lead.id, had_permit))
 
 
@@ -92,7 +93,7 @@ def merge_overtaken(state: LedgerState, ids: Ids) -> None:
             values.remove([old])
             # The tasks that were merged into the old one get the new lead, too.
             for part, count, merged in list(state.under(state.merged, old.merge)) if old.merge else ():
-                state.move(part, count, merged, MergedTask(merged.fence, values.merge_number(lead)))
+                move(state, part, count, merged, MergedTask(merged.fence, values.merge_number(lead)))
             merge_into(state, old.id, lead, had_permit=True)
             keep_fresh(state, lead, submit)
 
@@ -110,4 +111,4 @@ def _end_with(state: LedgerState, permit: Permit, executed: TaskId) -> None:
     lead = replace(permit, id=executed)  # that task has ended, and so has no permit of its own any more
     merge_into(state, permit.id, lead)
     state.values.leads.pop(lead.merge, None)
-    state.end_merged(lead, is_executed=True)
+    end_merged(state, lead, is_executed=True)

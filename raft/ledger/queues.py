@@ -54,6 +54,7 @@ from oncekeeper.raft.ledger.records import HandlerClass, QueueSetting
 from oncekeeper.raft.ledger.standstills import time_at
 from oncekeeper.raft.ledger.state import SEEN_ENDS_SINCE, STOPPED_SINCE, LedgerState
 from oncekeeper.raft.ledger.steering import STEERING_SINCE, Turn
+from oncekeeper.raft.ledger.transitions import move, remember
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE
 
 KINDS = ("cpu", "io")  # with LENGTHS: the two parts of a handler's class
@@ -101,14 +102,14 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
         if value is None:
             for fresh, number, outcome in state.unknown(part):
                 if outcome is Outcome.NEW:
-                    state.move(fresh, number, None, cancelled)
+                    move(state, fresh, number, None, cancelled)
                     state.events.append(Deleted(fresh, cancelled.by))
                     outcome = Outcome.SETTLED
                 put(spans, number, outcome)
         elif isinstance(value, MergedTask):
             put(spans, count, Outcome.MERGED)
         elif isinstance(value, Waiting):
-            state.move(part, count, value, Cancelled(value.fence, cancelled.by, cancelled.at_ms))
+            move(state, part, count, value, Cancelled(value.fence, cancelled.by, cancelled.at_ms))
             state.events.append(Deleted(part, cancelled.by))
             put(spans, count, Outcome.SETTLED)
         elif isinstance(value, Cancelled):
@@ -149,10 +150,10 @@ def revive(state: LedgerState, command: Revive) -> Answered:
     spans: list[Span] = []
 
     def revive_part(ids: Ids, count: int, old: Dead | Cancelled | None) -> None:
-        state.move(ids, count, old, Waiting(old.fence if old else 0, 1, now, "revived", now))
+        move(state, ids, count, old, Waiting(old.fence if old else 0, 1, now, "revived", now))
         # The task gets all its retries again, so forget its earlier attempts. Keep only the flag ``runs_apart``,
         # which says that the task once ran in a shared process that died or hung, so it gets a process of its own.
-        state.remember(ids, lambda past: Past(runs_apart=past.runs_apart))
+        remember(state, ids, lambda past: Past(runs_apart=past.runs_apart))
         if state.version >= STEERING_SINCE:
             state.steering.revived_ms = now
         bind_revived(state, ids, parked)
@@ -217,8 +218,12 @@ def close(state: LedgerState, command: Close) -> Answered:
     spans: list[Span] = []
 
     def close_part(ids: Ids, count: int, dead: Dead | None) -> None:
-        state.move(
-            ids, count, dead, Closed(dead.fence if dead else 0, command.by, state.now_ms, command.reason)
+        move(
+            state,
+            ids,
+            count,
+            dead,
+            Closed(dead.fence if dead else 0, command.by, state.now_ms, command.reason),
         )
         state.events.append(LettersClosed(ids, command.by, command.reason))
         put(spans, count, Outcome.SETTLED)
@@ -285,7 +290,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
                     put(spans, number, outcome)
                     continue
                 if command.hold_ms:
-                    state.move(fresh, number, None, Waiting(0, 1, until_ms, "held", state.now_ms))
+                    move(state, fresh, number, None, Waiting(0, 1, until_ms, "held", state.now_ms))
                     note_turn(fresh)
                 put(spans, number, Outcome.SETTLED, fence)
         elif isinstance(value, OpenClaim | Suspect):
@@ -307,7 +312,7 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         else:
             due_ms = max(value.due_ms, until_ms) if command.hold_ms else min(value.due_ms, until_ms)
             if due_ms != value.due_ms:
-                state.move(part, count, value, msgspec.structs.replace(value, due_ms=due_ms))
+                move(state, part, count, value, msgspec.structs.replace(value, due_ms=due_ms))
                 if not command.hold_ms:
                     state.events.append(Freed(part))
             if new_ms:

@@ -21,6 +21,7 @@ from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.commands import Renew
 from oncekeeper.raft.ledger.state import LedgerState
+from oncekeeper.raft.ledger.transitions import move
 
 RENEWS_WHEN_FULL_SINCE: Final = 8
 """The ledger may store only so many task states (the setting ``entries_max``). From this version of its rules on,
@@ -33,7 +34,7 @@ def renew(state: LedgerState, command: Renew) -> Done:
     if state.version < RENEWS_WHEN_FULL_SINCE:
         state.check_room("ids", command.ids)
     for part, count, value in _closed_long_ago(state, command.ids):
-        state.move(part, count, value, msgspec.structs.replace(value, at_ms=state.now_ms))
+        move(state, part, count, value, msgspec.structs.replace(value, at_ms=state.now_ms))
     state.executed.renew(command.ids.keys, state.now_ms)
     return Done()
 

@@ -29,6 +29,7 @@ from oncekeeper.raft.ledger.key_keeping import shrink
 from oncekeeper.raft.ledger.late_reports import retire_late
 from oncekeeper.raft.ledger.overlaps import note_ends
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
+from oncekeeper.raft.ledger.transitions import forget, move
 
 RETRIES_KEPT_SINCE = 6
 """The first version of the ledger that never forgets a task that waits for another attempt."""
@@ -85,7 +86,7 @@ def _retire_waiting(state: LedgerState, step: int) -> None:
             return
         for part, count, value in list(state.under(state.retiring, expired)):
             if value.fence and state.version >= RETRIES_KEPT_SINCE:
-                state.move(part, count, value, replace(value, due_ms=state.now_ms))
+                move(state, part, count, value, replace(value, due_ms=state.now_ms))
             else:
                 _forget(state, part, value)
 
@@ -101,11 +102,11 @@ def _forget(state: LedgerState, ids: Ids, value: TaskValue) -> None:
     # A cancelled task never has a permit. Skip the search for one then, because it goes id by id, and one cancel
     # may have named a million ids.
     if isinstance(value, Cancelled) or not state.values.permits or not any(state.values.of(ids)):
-        state.forget(ids, len(ids), value)
+        forget(state, ids, len(ids), value)
         return
     since = "due_ms" if isinstance(value, Waiting) else "at_ms"
     renewed = replace(value, **{since: state.now_ms})
     others = ids_of(task_id for task_id in ids if task_id not in state.values.permits)
     for permit in list(state.values.of(ids)):
-        state.move(ids_of([permit.id]), 1, value, renewed)
-    state.forget(others, len(others), value)
+        move(state, ids_of([permit.id]), 1, value, renewed)
+    forget(state, others, len(others), value)

@@ -68,6 +68,7 @@ from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 from oncekeeper.raft.ledger.steering import Steering, SteeringRow
 from oncekeeper.raft.ledger.tokens import ProposerRow
+from oncekeeper.raft.ledger.transitions import enter
 from oncekeeper.raft.ledger.value_table import AddedRow, ValuesRow, ValueTable
 
 
@@ -504,4 +505,4 @@ def _load_states(state: LedgerState, body: _Body) -> None:
         keys[number] += some
     for number, value in enumerate(body.values):
         ids = Ids(tuple(runs[number]), tuple(keys[number]))
-        state.enter(ids, len(ids), value)
+        enter(state, ids, len(ids), value)

@@ -1,4 +1,4 @@
-"""The ledger's state, and the functions that change the state of an id.
+"""The ledger's state: its tables, and how to look ids up in them.
 
 The *ledger* is the replicated record of who may run which task, and how tasks have ended. Here an id's *value* is
 its entry in ``states``, such as an OpenClaim. ``LedgerState.values`` is about something else: the arguments that a
@@ -14,10 +14,9 @@ lost. A *container* is a node without a disk. ``Advance`` is the command that mo
 is a proposal's sender.
 
 Every id that is neither new nor executed has one value in ``states``; executed ids are in ``executed``; every
-other id is new. Commands change an id's value only by ``move``, ``amend``, ``execute`` and ``forget``. These also
-update the indexes and counters beside that map. If they find a contradiction, they raise ``LedgerCorrupt``. Then
-the node must stop, because the ledger could grant a task a second start. Old keys leave ``executed`` in another
-way, and so become new again (raft/ledger/retention.py).
+other id is new. Commands change an id's value only through raft/ledger/transitions.py, which also updates the
+indexes and counters beside that map. Old keys leave ``executed`` in another way, and so become new again
+(raft/ledger/retention.py).
 
 Nothing here reads a clock or draws a random number, and every loop runs in an order that is the same on all
 replicas. The rules that decide which change to make are in the modules beside this one (see raft/ledger/ledger.py).
@@ -25,7 +24,7 @@ replicas. The rules that decide which change to make are in the modules beside t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 
@@ -45,23 +44,18 @@ from oncekeeper.dedup.claims import (
 )
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.first_submits import FirstSubmits
-from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids, id_text
+from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
 from oncekeeper.dedup.overruled import LateEffect, OverruledClaims
-from oncekeeper.dedup.pasts import NO_PAST, PASTS_SINCE, Past
+from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.runmap import RunMap
 from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.dedup.task_states import TaskStates
 from oncekeeper.raft.ledger.answers import Outcome
-from oncekeeper.raft.ledger.cancel_causes import LEAD_FAILED
 from oncekeeper.raft.ledger.claim_times import ClaimTimes
 from oncekeeper.raft.ledger.commands import Heartbeat
-from oncekeeper.raft.ledger.events import Deleted, Event, LimitChanged, MergeEnded
-from oncekeeper.raft.ledger.input_checks import (
-    reject,
-)
+from oncekeeper.raft.ledger.events import Event
+from oncekeeper.raft.ledger.input_checks import reject
 from oncekeeper.raft.ledger.limits import LimitTable
-from oncekeeper.raft.ledger.lost_fences import LOST_FENCES_SINCE, note_change
-from oncekeeper.raft.ledger.permit import Permit
 from oncekeeper.raft.ledger.records import (
     Access,
     Firing,
@@ -360,7 +354,7 @@ class LedgerState:
         )
         self.executed.keyed_retention_ms = settings.keyed_retention_ms
 
-    # --- changes ----------------------------------------------------------------------------------------------
+    # --- the clock --------------------------------------------------------------------------------------------
 
     def note_work(self) -> None:
         """Call it when a command begins a delay or the like. Moves ``worked_ms`` to the proposer's wall clock. If
@@ -376,148 +370,7 @@ class LedgerState:
             self.note_work()
         return self.now_ms + ms
 
-    def move(self, ids: Ids, count: int, old: TaskValue | None, new: TaskValue) -> None:
-        """Changes the value of ``ids`` from ``old`` (None: they are new) to ``new``, or cancels them (see below).
-
-        ``count`` is the number of ids. No id may occur twice."""
-        # Somebody may have cancelled a running task (``stopped``), or the further attempts of one that runs or is
-        # in doubt (``last_attempts``). If it would now wait for another attempt, it is cancelled instead.
-        last_attempts = self.steering.last_attempts
-        if last_attempts and isinstance(old, OpenClaim | Suspect) and isinstance(new, Waiting):
-            for part, _, by in cut(ids, last_attempts.spans(ids)):
-                if by is not None:
-                    self.stopped.set(part, by)
-        if not self.stopped or not isinstance(old, OpenClaim | Suspect) or isinstance(new, Suspect):
-            self._move(ids, count, old, new)
-            return
-        for part, number, by in cut(ids, self.stopped.spans(ids)):
-            if by is None or not isinstance(new, Waiting):
-                self._move(part, number, old, new)
-            else:
-                self._move(part, number, old, Cancelled(new.fence, by, self.now_ms))
-                self.events.append(Deleted(part, by))
-        self.stopped.remove(ids)
-
-    def _move(self, ids: Ids, count: int, old: TaskValue | None, new: TaskValue) -> None:
-        if old is not None:
-            self._leave(count, old)
-            self._uncharge(ids, old)
-        self.states.change(ids, old, new)
-        self.enter(ids, count, new)
-        if old is not None:
-            self._tidy(old)
-            self.steering.changed(ids, old, new, self.index, self.now_ms, self.wall_ms)
-            if self.version >= LOST_FENCES_SINCE:
-                note_change(self.lost_fences, ids, old, new)
-        if self.values.permits:
-            self._follow(ids, new)
-
-    def _follow(self, ids: Ids, new: TaskValue | None) -> None:
-        """Updates the permits of tasks that have a new value (None: they were executed). If one of them is a lead
-        and has ended, this also ends the tasks that it has replaced (see ``merged``)."""
-        for lead in self.values.changed(ids, new):
-            self.end_merged(lead, is_executed=new is None)
-
-    def end_merged(self, lead: Permit, is_executed: bool) -> None:
-        """Ends the tasks that were merged into a lead that has ended: they count as executed if it was, and are
-        cancelled otherwise."""
-        for part, count, value in list(self.under(self.merged, lead.merge)):
-            self.events.append(MergeEnded(part, lead.id, lead.handler, is_executed))
-            self.values.ended.set(part, lead.id)
-            if is_executed:
-                self.execute(part, count, value)
-                self.values.spare(part, self.executed.generation_starts)
-            else:
-                by = LEAD_FAILED + id_text(lead.id)
-                self._move(part, count, value, Cancelled(value.fence, by, self.now_ms))
-                self.events.append(Deleted(part, by))
-
-    def amend(self, ids: Ids, count: int, old: Suspect, new: Suspect) -> None:
-        """Changes the evidence about suspects, or notes that a person must decide them (``held_by``). The fence
-        stays the same."""
-        self.states.unended.set(ids, new)
-        self.suspects_version += 1
-        self.held += count * (bool(new.held_by) - bool(old.held_by))
-        if new.held_by and self.stopped:
-            # The task may have been cancelled while it ran. Forget that, because the person now decides whether it
-            # runs again. Only a cancel of its further attempts (``steering.last_attempts``) still holds.
-            self.stopped.remove(ids)
-
-    def execute(self, ids: Ids, count: int, old: TaskValue) -> None:
-        """Marks ``ids``, which have the value ``old``, as executed, and also the tasks in whose place they ran. For
-        ``count``, see ``move``."""
-        self._leave(count, old)
-        self._uncharge(ids, old)
-        removed = self.states.unended.remove(ids)
-        if self.stopped:
-            self.stopped.remove(ids)
-        if self.pasts:
-            self.pasts.remove(ids)
-        if self.lost_fences:
-            self.lost_fences.remove(ids)
-        self._tidy(old)
-        self.steering.forget(ids)
-        self.firsts.executed(ids, self.now_ms)
-        added = self.executed.add(ids, self.now_ms)
-        if removed != count or added != count:
-            raise LedgerCorrupt(
-                f"of {count} ids to execute, {removed} had a state and {added} were not executed"
-            )
-        if self.values.permits:
-            self._follow(ids, None)
-
-    def forget(self, ids: Ids, count: int, old: TaskValue) -> None:
-        """Makes ``ids``, which have the value ``old``, new again, because their retention is over. They must be
-        waiting, dead or cancelled, and have no permit."""
-        self._leave(count, old)
-        self.states.change(ids, old, None)
-        self.steering.forget(ids)
-        self.firsts.forget(ids)
-        if self.pasts:
-            self.pasts.remove(ids)
-        if self.lost_fences:
-            self.lost_fences.remove(ids)
-
-    def remember(self, ids: Ids, change: Callable[[Past], Past]) -> None:
-        """Changes ``pasts`` for ``ids``, which must have a value. Does nothing before version 6 (PASTS_SINCE)."""
-        if self.version < PASTS_SINCE:
-            return
-        for part, _, past in cut(ids, self.pasts.spans(ids)):
-            changed = change(past or NO_PAST)
-            if changed == NO_PAST:
-                self.pasts.remove(part)
-            else:
-                self.pasts.set(part, changed)
-
-    def enter(self, ids: Ids, count: int, new: TaskValue) -> None:
-        """Adds ``ids`` to the counters and indexes. ``states`` must map them to ``new`` already."""
-        self.count_by_state[type(new)] += count
-        if isinstance(new, Suspect):
-            self.suspects_version += 1
-            if new.held_by:
-                self.held += count
-            if new.node not in self.suspects:
-                self.suspects[new.node] = IdIndex()
-        if home := self.home(new):
-            home[0].add(home[1], ids, count)
-
-    def _leave(self, count: int, old: TaskValue) -> None:
-        kind = type(old)
-        self.count_by_state[kind] -= count
-        remain = home[0].drop(home[1], count) if (home := self.home(old)) else 0
-        if isinstance(old, Suspect):
-            self.suspects_version += 1
-            if old.held_by:
-                self.held -= count
-            if self.suspects[old.node].count == 0:
-                del self.suspects[old.node]
-        if remain < 0 or self.count_by_state[kind] < 0:
-            raise LedgerCorrupt(f"{count} ids leave {old}, which holds fewer")
-
-    def _uncharge(self, ids: Ids, old: TaskValue) -> None:
-        """If these ids were claimed, they no longer count as running for the limits of their queue and handler."""
-        if self.limits.charged and type(old) is OpenClaim:
-            self.events += map(LimitChanged, self.limits.release(ids))
+    # --- questions --------------------------------------------------------------------------------------------
 
     def home(self, value: TaskValue) -> tuple[IdIndex, int] | None:
         """Returns the index that lists the ids with this value, and the number under which it does.
@@ -534,15 +387,6 @@ class LedgerState:
             return self.retiring, (value.due_ms + self.settings.closed_retention_ms) // self.FORGET_STEP_MS
         return None
 
-    def _tidy(self, old: TaskValue) -> None:
-        """An index goes on listing ids whose value has changed. If the list that ``home(old)`` names is long, and
-        over three quarters of it are such ids, this removes them."""
-        if isinstance(old, Suspect) and old.node not in self.suspects:
-            return
-        if (home := self.home(old)) and home[0].wasteful(home[1]):
-            held, key = home
-            held.relist(key, [part for part, _, _ in self.under(held, key)])
-
     def under(self, held: IdIndex, key: int) -> Iterator[tuple[Ids, int, TaskValue]]:
         """Yields (ids, count, value) for the ids that belong under the number ``key`` of the index ``held``, each
         id once.
@@ -552,8 +396,6 @@ class LedgerState:
         for part, count, value in cut(listed, self.states.unended.spans(listed)):
             if value is not None and self.home(value) == (held, key):
                 yield part, count, value
-
-    # --- questions --------------------------------------------------------------------------------------------
 
     @property
     def entries(self) -> int:

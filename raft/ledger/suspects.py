@@ -76,6 +76,7 @@ from oncekeeper.raft.ledger.late_reports import hear_late, overrule
 from oncekeeper.raft.ledger.merges import merge_overtaken
 from oncekeeper.raft.ledger.records import Session, WorkerLease
 from oncekeeper.raft.ledger.state import LedgerState, TaskValue
+from oncekeeper.raft.ledger.transitions import amend, execute, move, remember
 
 _OPEN = (Fact.STARTED, Fact.UNKNOWN, Fact.RAN_ON)
 """The facts that leave a task in doubt. RAN_ON: the task started, and still ran after the end of its grace. Its
@@ -121,7 +122,7 @@ def suspect_claim(
     suspect = Suspect(
         claim.fence, holder.session, holder.node, holder.incarnation, claim.attempt, why, state.now_ms
     )
-    state.move(ids, len(ids), claim, suspect)
+    move(state, ids, len(ids), claim, suspect)
     state.events.append(Suspected(ids, claim.fence, holder.node, holder.incarnation, why))
 
 
@@ -200,23 +201,23 @@ def take_report(
         return False
     state.events.append(Testified(ids, suspect.fence, suspect.node, report.fact))
     if report.fact in _OPEN:
-        state.amend(ids, count, suspect, suspect.started_by(incarnation))
+        amend(state, ids, count, suspect, suspect.started_by(incarnation))
         return True
     reason = f"{suspect.node}: {report.fact.name.lower().replace('_', ' ')}"
     if report.fact is Fact.FINISHED:
-        state.execute(ids, count, suspect)
+        execute(state, ids, count, suspect)
         state.events.append(Resolved(ids, suspect.fence, Verdict.EXECUTED, TESTIMONY, reason))
         return True
     state.events.append(Resolved(ids, suspect.fence, Verdict.NOT_EXECUTED, TESTIMONY, reason))
     if report.dead:
-        state.move(ids, count, suspect, Dead(suspect.fence, suspect.attempt, state.now_ms))
+        move(state, ids, count, suspect, Dead(suspect.fence, suspect.attempt, state.now_ms))
         return True
     attempt = suspect.attempt
     if report.fact is not Fact.NEVER_STARTED:
         attempt += 1
         _failed(state, ids, suspect, gave_up=report.fact is Fact.GAVE_UP)
     due_ms = state.now_ms + report.delay_ms
-    state.move(ids, count, suspect, Waiting(suspect.fence, attempt, due_ms, TESTIMONY, state.now_ms))
+    move(state, ids, count, suspect, Waiting(suspect.fence, attempt, due_ms, TESTIMONY, state.now_ms))
     _free(state, ids)
     return True
 
@@ -230,7 +231,7 @@ def _free(state: LedgerState, ids: Ids) -> None:
 def _failed(state: LedgerState, ids: Ids, suspect: Suspect, gave_up: bool) -> None:
     """Notes in the tasks' past that the attempt has failed. ``gave_up``: a retry is useless, because the
     handler said so or the task is invalid."""
-    state.remember(ids, lambda past: replace(past, failed=past.failures(suspect.attempt), gave_up=gave_up))
+    remember(state, ids, lambda past: replace(past, failed=past.failures(suspect.attempt), gave_up=gave_up))
 
 
 def rule(state: LedgerState, command: Rule) -> Answered:
@@ -260,10 +261,10 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         held = suspect.held_for(command.by, command.reason)
         if held == suspect:
             return  # a repeated resolution changes nothing
-        state.amend(ids, count, suspect, held)
+        amend(state, ids, count, suspect, held)
     state.events.append(Resolved(ids, suspect.fence, command.verdict, command.by, command.reason))
     if command.verdict is Verdict.EXECUTED:
-        state.execute(ids, count, suspect)
+        execute(state, ids, count, suspect)
     elif command.verdict is Verdict.NOT_EXECUTED:
         now = state.now_ms
         due_ms = state.begin_wait(command.delay_ms) if state.version >= PASTS_SINCE else now
@@ -273,10 +274,10 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
             # The handler has not failed, so the attempt counts as *lost*, and uses up no retry. That cannot go on
             # for ever: nodes give a task at most ``1 + retries + lost_attempts_max`` attempts in all, and then make
             # it a dead letter.
-            state.remember(ids, lambda past: replace(past, lost=past.lost + 1))
+            remember(state, ids, lambda past: replace(past, lost=past.lost + 1))
         # ``may_repeat``: a second run does no harm, so nobody need be told if this attempt finishes after all.
         overrule(state, ids, suspect, command.may_repeat)
         # The attempt's number grows even without a failure, because it counts the times that the task may have
         # started.
-        state.move(ids, count, suspect, Waiting(suspect.fence, suspect.attempt + 1, due_ms, "ruled", now))
+        move(state, ids, count, suspect, Waiting(suspect.fence, suspect.attempt + 1, due_ms, "ruled", now))
         _free(state, ids)

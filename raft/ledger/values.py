@@ -84,6 +84,7 @@ from oncekeeper.raft.ledger.permit import Permit
 from oncekeeper.raft.ledger.queues import cancel
 from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.suspects import standing
+from oncekeeper.raft.ledger.transitions import move
 from oncekeeper.raft.ledger.value_table import IN_TURNS_SINCE, SUBMITS_SINCE
 
 _KEY = re.compile(b".{%d}" % KEY_BYTES, re.DOTALL)  # splits ``Admit.keys``, which has the keys end to end
@@ -380,8 +381,12 @@ def _expires_unrun(state: LedgerState, command: Admit, submit: SubmitTimes, othe
 def _cancel_expired(state: LedgerState, task_id: TaskId) -> None:
     ids = ids_of([task_id])
     task_state = state.states.get(task_id)
-    state.move(
-        ids, 1, task_state, Cancelled(0 if task_state is None else task_state.fence, EXPIRED, state.now_ms)
+    move(
+        state,
+        ids,
+        1,
+        task_state,
+        Cancelled(0 if task_state is None else task_state.fence, EXPIRED, state.now_ms),
     )
     state.events.append(Deleted(ids, EXPIRED))
 

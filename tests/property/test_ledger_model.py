@@ -21,7 +21,7 @@ from oncekeeper.raft.ledger import absences as ledger_absences
 from oncekeeper.raft.ledger import claims as ledger_claims
 from oncekeeper.raft.ledger import leases as ledger_leases
 from oncekeeper.raft.ledger import queues as ledger_registry
-from oncekeeper.raft.ledger import recent_starts, value_table
+from oncekeeper.raft.ledger import recent_starts, transitions, value_table
 from oncekeeper.raft.ledger import schedules as ledger_schedules
 from oncekeeper.raft.ledger import sessions as ledger_sessions
 from oncekeeper.raft.ledger import snapshot as ledger_snapshot
@@ -167,7 +167,7 @@ PLANTED = [
     ("a ruling hits any fence", ledger_suspects, "command.fence not in (0, value.fence)", "False"),
     ("a ruling to rerun keeps the attempt", ledger_suspects, "suspect.attempt + 1, due_ms", "suspect.attempt, due_ms"),
     ("never started counts as an attempt", ledger_suspects, "is not Fact.NEVER_STARTED:", "is not None:"),
-    ("a lapse loses the claims", ledger_suspects, "state.move(ids, len(ids), claim, suspect)", "pass"),
+    ("a lapse loses the claims", ledger_suspects, "move(state, ids, len(ids), claim, suspect)", "pass"),
     ("an older incarnation joins", ledger_sessions, "command.incarnation < seen.incarnation", "False"),
     ("a new incarnation leaves the old session", ledger_sessions, "incarnation < command.incarnation", "session < 0"),
     ("a new timekeeper counts twice", ledger_sessions, "if takes_over and", "if False and"),
@@ -185,13 +185,13 @@ PLANTED = [
     ("what passes is laid down", ledger_schedules, "if runs:", "if True:"),
     ("a launched firing is kept", ledger_schedules, "state.firings.pop((command.name, command.at_ms), None)", "pass"),
     ("a new time fires for the past", ledger_schedules, "since_ms = max(since_ms, now_ms)", "pass"),
-    ("executed ids are forgotten", ledger_state, "added = self.executed.add(ids, self.now_ms)", "added = count"),
+    ("executed ids are forgotten", transitions, "added = state.executed.add(ids, state.now_ms)", "added = count"),
     ("unallocated ids are granted", ledger_state, "start + length <= self.next_id", "True"),
-    ("held suspects are miscounted", ledger_state, "if new.held_by:", "if True:"),
+    ("held suspects are miscounted", transitions, "if new.held_by:", "if True:"),
     ("a repeated token is applied again", ledger_tokens, "answers = known.window.get(sequence)", "answers = None"),
     ("a repeated token drops the first answers", ledger_tokens, "return answers", "return None"),
     ("a snapshot forgets keyed states", ledger_snapshot, "keys[number] += some", "pass"),
-    ("a snapshot's indexes are not rebuilt", ledger_snapshot, "state.enter(ids, len(ids), value)", "pass"),
+    ("a snapshot's indexes are not rebuilt", ledger_snapshot, "enter(state, ids, len(ids), value)", "pass"),
 ]  # fmt: skip
 PLANTS = {
     "a live holder is robbed": BY_NAME["held-is-granted"].put_in,
@@ -229,7 +229,7 @@ PLANTED_IN_VALUES = [
     ("nobody hears that a rate has room", value_table, "self.freed += self.starts", "self.starts"),
     ("nobody hears that a claim has made room", value_table, ">= UNCLAIMED_MAX", "> UNCLAIMED_MAX"),
     ("the first step of time counts", recent_starts, "group.steps += 1", "group.steps = 2"),
-    ("merged tasks count as executed after a failure", ledger_state, "if is_executed:", "if True:"),
+    ("merged tasks count as executed after a failure", transitions, "if is_executed:", "if True:"),
     ("a snapshot forgets how many merges there were", value_table, "= row.merges_given", "= 0"),
 ]  # fmt: skip
 PLANTS_IN_VALUES = {

@@ -152,7 +152,7 @@ PLANTS = (
             "if granted := min(count, budget.left):\n"
             "    attempt = 1 if old is None else old.attempt\n"
             "    part = ids.part(0, granted)\n"
-            "    state.move(part, granted, old, OpenClaim(fence, command.session, attempt))\n"
+            "    move(state, part, granted, old, OpenClaim(fence, command.session, attempt))\n"
             "    put(spans, granted, Outcome.GRANTED, fence, attempt)\n"
             "    return\n"
             "granted = min(",
