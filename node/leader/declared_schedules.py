@@ -18,8 +18,8 @@ import msgspec
 from oncekeeper.raft.ledger.code_versions import VERSION_BYTES
 from oncekeeper.raft.ledger.commands import Declare, DeleteSchedule, PutSchedule, Timetable
 from oncekeeper.raft.ledger.overlaps import OVERLAPS_SINCE
-from oncekeeper.raft.ledger.reads import LedgerReads
 from oncekeeper.raft.ledger.records import NodeCode
+from oncekeeper.raft.ledger.schedule_reads import ScheduleReads
 from oncekeeper.worker.messages import HandlerInfo
 
 DECLARED: Final = "code"
@@ -90,7 +90,7 @@ def schedules_away(known: Collection[NodeCode], running: Collection[NodeCode]) -
 
 
 def changes(
-    ledger: LedgerReads, wanted: Mapping[str, DeclaredSchedule], by: str, now_ms: int
+    ledger: ScheduleReads, wanted: Mapping[str, DeclaredSchedule], by: str, now_ms: int
 ) -> list[PutSchedule | DeleteSchedule]:
     """Returns the commands that make ``wanted`` the application's schedules. Those that people have made stay."""
     found: list[PutSchedule | DeleteSchedule] = []

@@ -58,6 +58,7 @@ from oncekeeper.raft.ledger.schedule_reads import ScheduleReads
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.snapshot import freeze, state_from
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, Counts, LedgerCorrupt, LedgerState
+from oncekeeper.raft.ledger.suspect_listing import SuspectListing
 from oncekeeper.raft.ledger.task_state import TaskState
 from oncekeeper.raft.ledger.tokens import UINT64_MAX
 from oncekeeper.raft.ledger.value_table import VALUES_SINCE
@@ -153,6 +154,7 @@ class Ledger(ScheduleReads):
         ``speaks`` below NEWEST makes the ledger behave like that of an older program (the setting
         ``ledger_version_max``)."""
         self._state = LedgerState(bloom_seed, settings or LedgerSettings(), speaks)
+        self._suspect_listing = SuspectListing()
 
     # --- changes ----------------------------------------------------------------------------------------------
 
@@ -254,7 +256,7 @@ class Ledger(ScheduleReads):
         def become() -> None:
             loaded.executed.succeed(self._state.executed)  # frees the old ids gradually, to avoid a stall
             self._state = loaded
-            self._listing = (-1, [])  # a base class's cached list of the tasks in doubt; -1: not made yet
+            self._suspect_listing = SuspectListing()
 
         return become
 

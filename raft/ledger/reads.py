@@ -9,7 +9,6 @@
     container    a node without a disk, whose ledger is in a database
     merged       with ``unique`` or ``debounce``: another task, the *lead*, runs in its place and *stands for* it
     code         one version of the application, with its list of handlers
-    firing       one time at which a schedule submits its task
     canonical    the order of ids on which all replicas agree: numbers ascending, then keys ascending
 
 A *dead letter* is a task that has failed for good. A *reschedule* is a person's change of a waiting task's due
@@ -19,6 +18,8 @@ or a *key* of 16 bytes, such as the hash of an idempotency key.
 A variable ``value`` is a task's state in the ledger. Only ``values`` is about the arguments that a handler's option
 ``per`` names, such as one customer. A task of such a handler needs a *permit*, its turn under that customer's
 limits or order, before it can be claimed.
+
+The reads about schedules are in raft/ledger/schedule_reads.py.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 
-from oncekeeper.dedup.claims import Closed, Dead, MergedTask, OpenClaim, Waiting, cut
+from oncekeeper.dedup.claims import OpenClaim, Waiting, cut
 from oncekeeper.dedup.first_submits import FirstSubmits
 from oncekeeper.dedup.ids import Ids, TaskId
 from oncekeeper.dedup.overruled import LateEffect
@@ -36,16 +37,12 @@ from oncekeeper.dedup.suspects import Suspect, SuspectRun, ordered, page
 from oncekeeper.raft.ledger.answers import Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.limits import LimitTable
-from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
 from oncekeeper.raft.ledger.records import (
     Access,
-    Firing,
     HandlerClass,
     KeyKeeping,
-    Overlap,
     QueueSetting,
     RunDoubt,
-    Schedule,
     Session,
     WorkerCode,
     WorkerLease,
@@ -54,8 +51,9 @@ from oncekeeper.raft.ledger.renewal import is_fading
 from oncekeeper.raft.ledger.settings import LedgerSettings
 from oncekeeper.raft.ledger.standstills import time_at
 from oncekeeper.raft.ledger.state import Counts, LedgerState
+from oncekeeper.raft.ledger.suspect_listing import SuspectListing, left_by
 from oncekeeper.raft.ledger.suspects import open_claims, standing
-from oncekeeper.raft.ledger.task_state import TaskState
+from oncekeeper.raft.ledger.task_state import TaskState, state_of
 from oncekeeper.raft.ledger.value_table import ValueTable
 
 KEY_MEMORY_BYTES = 21
@@ -67,9 +65,7 @@ class LedgerReads:
     ``apply`` applies a Raft entry, and its ``restore`` loads a snapshot."""
 
     _state: LedgerState
-    _listing: tuple[int, list[SuspectRun]] = (-1, [])
-    """A cache of all suspects in canonical order. The number is the state's count of changes to suspects
-    (``suspects_version``) when the cache was made; -1: not made yet."""
+    _suspect_listing: SuspectListing
 
     @property
     def applied_index(self) -> int:
@@ -233,49 +229,7 @@ class LedgerReads:
 
     def describe(self, task_id: TaskId) -> TaskState:
         """Returns the state of one id."""
-        value = self._state.states.get(task_id)
-        if value is None:
-            ids = Ids((), (task_id,)) if isinstance(task_id, bytes) else Ids(((task_id, 1),))
-            ((_, _, outcome),) = self._state.unknown(ids)
-            return TaskState(outcome.name.lower(), attempt=1 if outcome is Outcome.NEW else 0)
-        if isinstance(value, OpenClaim):
-            holder = self._state.holder(value.session)
-            assert holder is not None
-            return TaskState(
-                "claimed", value.fence, value.session, holder.node, holder.incarnation, value.attempt
-            )
-        if isinstance(value, Suspect):
-            return TaskState(
-                "suspect",
-                value.fence,
-                value.session,
-                value.node,
-                value.incarnation,
-                value.attempt,
-                since_ms=value.since_ms,
-                why=value.why,
-                testified=value.testified,
-                held_by=value.held_by,
-                held_reason=value.held_reason,
-            )
-        if isinstance(value, Waiting):
-            return TaskState(
-                "waiting",
-                value.fence,
-                attempt=value.attempt,
-                due_ms=value.due_ms,
-                since_ms=value.at_ms,
-                why=value.how,
-            )
-        if isinstance(value, MergedTask):
-            return TaskState("merged", into=self._state.values.leads[value.merge].id)
-        if isinstance(value, Dead):
-            return TaskState("dead", value.fence, attempt=value.attempt, since_ms=value.at_ms)
-        if isinstance(value, Closed):
-            return TaskState(
-                "cancelled", value.fence, since_ms=value.at_ms, why="closed", by=value.by, reason=value.reason
-            )
-        return TaskState("cancelled", value.fence, since_ms=value.at_ms, by=value.by)
+        return state_of(self._state, task_id)
 
     def suspects(self, after: TaskId | None, limit: int) -> tuple[SuspectRun, ...]:
         """Returns up to ``limit`` suspects after the id ``after`` in canonical order. None: from the first one on.
@@ -283,12 +237,7 @@ class LedgerReads:
         ``limit`` counts ids. Each ``SuspectRun`` is one key, or consecutive numbers that are in the same doubt.
         The first call after a change of any suspect sorts all of them; further calls are fast.
         """
-        version, listing = self._listing
-        if version != self._state.suspects_version:
-            found = (entry for node in sorted(self._state.suspects) for entry in self._left_by(node))
-            listing = ordered(found)
-            self._listing = (self._state.suspects_version, listing)
-        return page(listing, after, limit)
+        return page(self._suspect_listing.of(self._state), after, limit)
 
     def dead_letters(
         self, after: TaskId | None, limit: int, entries_max: int
@@ -426,11 +375,13 @@ class LedgerReads:
         """Returns the suspects whose claim this node had, in canonical order.
 
         Takes time for these suspects only."""
-        return tuple(ordered(iter(self._left_by(node))))
+        return tuple(ordered(iter(left_by(self._state, node))))
 
     def held_suspects(self) -> list[tuple[Ids, Suspect]]:
         """Returns the suspects that wait for a person, in no special order."""
-        return [each for node in self._state.suspects for each in self._left_by(node) if each[1].held_by]
+        return [
+            each for node in self._state.suspects for each in left_by(self._state, node) if each[1].held_by
+        ]
 
     def suspect_fences(self) -> set[int]:
         """Returns the fences of the claims that have become the present suspects."""
@@ -472,18 +423,6 @@ class LedgerReads:
         "not executed". Those that a person has dealt with (*dismissed*) are left out. The order is that of the
         ids."""
         return [each for each in self._state.late_effects.items() if not each[1].dismissed_by]
-
-    def _left_by(self, node: str) -> list[tuple[Ids, Suspect]]:
-        """Returns the suspects whose claim this node had."""
-        held = self._state.suspects.get(node)
-        if held is None:
-            return []
-        return [
-            (part, value)
-            for fence in held.numbers()
-            for part, _, value in self._state.under(held, fence)
-            if isinstance(value, Suspect)
-        ]
 
     def counts(self) -> Counts:
         return self._state.counts()
@@ -575,28 +514,3 @@ class LedgerReads:
         copy."""
         ended = self._state.values.ended
         return list(dict.fromkeys(lead for _, lead in ended.spans(ids) if lead is not None)) if ended else []
-
-    @property
-    def schedules(self) -> Mapping[str, Schedule]:
-        return MappingProxyType(self._state.schedules)
-
-    def overlap(self, schedule: str) -> Overlap:
-        """Returns the schedule's last task, and its option ``overlap``: "allow", or "skip" if it leaves out
-        firings while that task has not ended."""
-        return overlap_of(self._state, schedule)
-
-    def held_schedules(self) -> dict[str, Overlap]:
-        """Returns the schedules that have left out a firing because their last task had not ended, if it still has
-        not. Paused schedules do not count."""
-        state = self._state
-        return {
-            name: overlap
-            for name, overlap in sorted(state.overlaps.items())
-            if overlap.in_a_row and not state.schedules[name].paused and holds_back(state, overlap)
-        }
-
-    @property
-    def firings(self) -> Mapping[tuple[str, int], Firing]:
-        """Firings that were decided, but may not be in the task log yet, by (schedule, due time by the wall
-        clock)."""
-        return MappingProxyType(self._state.firings)

@@ -1,9 +1,9 @@
-"""Reads of the codes and clocks by which the leader keeps the schedules. They change nothing.
+"""Reads of the schedules, and of the codes and clocks by which the leader keeps them. They change nothing.
 
-The *ledger* is the cluster's replicated state. A *code* is one version of the application, which declares
-schedules. The leader makes the cluster's schedules equal to those of each application's newest running code. Remote
-workers add the schedules of handlers that no node has. The leader also compares the nodes' wall clocks to notice
-one that has jumped."""
+The *ledger* is the cluster's replicated state. A *firing* is one time at which a schedule submits its task to the
+*task log*. A *code* is one version of the application, which declares schedules. The leader makes the cluster's
+schedules equal to those of each application's newest running code. Remote workers add the schedules of handlers
+that no node has. The leader also compares the nodes' wall clocks to notice one that has jumped."""
 
 from __future__ import annotations
 
@@ -12,11 +12,37 @@ from types import MappingProxyType
 
 from oncekeeper.raft.ledger.code_versions import running_nodes
 from oncekeeper.raft.ledger.leaps import clock_of
+from oncekeeper.raft.ledger.overlaps import holds_back, overlap_of
 from oncekeeper.raft.ledger.reads import LedgerReads
-from oncekeeper.raft.ledger.records import NodeCode, ScheduleClock
+from oncekeeper.raft.ledger.records import Firing, NodeCode, Overlap, Schedule, ScheduleClock
 
 
 class ScheduleReads(LedgerReads):
+    @property
+    def schedules(self) -> Mapping[str, Schedule]:
+        return MappingProxyType(self._state.schedules)
+
+    def overlap(self, schedule: str) -> Overlap:
+        """Returns the schedule's last task, and its option ``overlap``: "allow", or "skip" if it leaves out
+        firings while that task has not ended."""
+        return overlap_of(self._state, schedule)
+
+    def held_schedules(self) -> dict[str, Overlap]:
+        """Returns the schedules that have left out a firing because their last task had not ended, if it still has
+        not. Paused schedules do not count."""
+        state = self._state
+        return {
+            name: overlap
+            for name, overlap in sorted(state.overlaps.items())
+            if overlap.in_a_row and not state.schedules[name].paused and holds_back(state, overlap)
+        }
+
+    @property
+    def firings(self) -> Mapping[tuple[str, int], Firing]:
+        """Firings that were decided, but may not be in the task log yet, by (schedule, due time by the wall
+        clock)."""
+        return MappingProxyType(self._state.firings)
+
     @property
     def node_codes(self) -> Mapping[bytes, NodeCode]:
         """By digest: the code that each node has declared last, and the newest code of each application, even if no

@@ -1,4 +1,4 @@
-"""What the ledger tells about one task: the answer of ``LedgerReads.describe``.
+"""What the ledger tells about one task (``LedgerReads.describe``), and how that follows from its tables.
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its own clock. A *claim* is the right to run a
 task, and its *fence* is the index of the Raft entry that granted it. Its *holder* is a node or a remote worker,
@@ -14,7 +14,11 @@ from __future__ import annotations
 
 import msgspec
 
-from oncekeeper.dedup.ids import TaskId
+from oncekeeper.dedup.claims import Closed, Dead, MergedTask, OpenClaim, Waiting
+from oncekeeper.dedup.ids import Ids, TaskId
+from oncekeeper.dedup.suspects import Suspect
+from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.state import LedgerState
 
 
 class TaskState(msgspec.Struct, frozen=True):
@@ -75,3 +79,49 @@ class TaskState(msgspec.Struct, frozen=True):
     @property
     def is_closed(self) -> bool:
         return self.why == "closed"
+
+
+def state_of(state: LedgerState, task_id: TaskId) -> TaskState:
+    value = state.states.get(task_id)
+    if value is None:
+        ids = Ids((), (task_id,)) if isinstance(task_id, bytes) else Ids(((task_id, 1),))
+        ((_, _, outcome),) = state.unknown(ids)
+        return TaskState(outcome.name.lower(), attempt=1 if outcome is Outcome.NEW else 0)
+    if isinstance(value, OpenClaim):
+        holder = state.holder(value.session)
+        assert holder is not None
+        return TaskState(
+            "claimed", value.fence, value.session, holder.node, holder.incarnation, value.attempt
+        )
+    if isinstance(value, Suspect):
+        return TaskState(
+            "suspect",
+            value.fence,
+            value.session,
+            value.node,
+            value.incarnation,
+            value.attempt,
+            since_ms=value.since_ms,
+            why=value.why,
+            testified=value.testified,
+            held_by=value.held_by,
+            held_reason=value.held_reason,
+        )
+    if isinstance(value, Waiting):
+        return TaskState(
+            "waiting",
+            value.fence,
+            attempt=value.attempt,
+            due_ms=value.due_ms,
+            since_ms=value.at_ms,
+            why=value.how,
+        )
+    if isinstance(value, MergedTask):
+        return TaskState("merged", into=state.values.leads[value.merge].id)
+    if isinstance(value, Dead):
+        return TaskState("dead", value.fence, attempt=value.attempt, since_ms=value.at_ms)
+    if isinstance(value, Closed):
+        return TaskState(
+            "cancelled", value.fence, since_ms=value.at_ms, why="closed", by=value.by, reason=value.reason
+        )
+    return TaskState("cancelled", value.fence, since_ms=value.at_ms, by=value.by)
