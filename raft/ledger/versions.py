@@ -30,7 +30,7 @@ apply other rules than the rest of the cluster.
 4. To change a default of ``LedgerSettings``, leave the default as it is, and put the new value into
    ``NEW_SETTINGS``. Snapshots contain their settings.
 5. To add a field to the state or to ``LedgerSettings``, add it at the end, with a default, and count it in
-   ``_FIELDS`` of raft/ledger/snapshot.py from version N on.
+   ``FIELD_COUNTS`` of raft/ledger/snapshot_row.py from version N on.
 6. A new field in a part of the state (``Session``, ``Suspect``, …) would change the bytes of older versions, unless
    their snapshots strip it, as they do ``OpenClaim.grace_ms``. Add a table to the state instead, as in 5.
 7. Test both versions with ``Driver.raise_version(N)`` (tests/support/ledger_driver.py).

@@ -12,7 +12,7 @@ from oncekeeper.message.wire import validate_message
 from oncekeeper.node.pools.evidence import Manifest, weigh
 from oncekeeper.raft.ledger.codec import CodecError
 from oncekeeper.raft.ledger.ledger import Ledger
-from oncekeeper.raft.ledger.snapshot import _Body
+from oncekeeper.raft.ledger.snapshot_row import SnapshotRow
 from oncekeeper.raft.storage.format import SegmentHeader, decode_segment_header
 from oncekeeper.worker import work_journal as layout
 from oncekeeper.worker.messages import Mode
@@ -67,7 +67,7 @@ def test_a_segment_whose_vote_is_no_text_is_damaged():
 @pytest.mark.parametrize("run", [(5, -3, 0), (0, 1, 0), (2**63 - 1, 2, 0), (-1, 1, 0)])
 def test_a_snapshot_with_runs_that_hold_no_ids_is_refused_whole(run: tuple[int, int, int]):
     body = msgspec.msgpack.decode(ledger_state())
-    place = _Body.__struct_fields__.index("runs")
+    place = SnapshotRow.__struct_fields__.index("runs")
     assert body[place]
     body[place][0] = run
     other = Ledger(1)
