@@ -17,7 +17,8 @@ from __future__ import annotations
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.pasts import by_past
 from oncekeeper.node.coordinator.base.settlements import Closing
-from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.dead_letters import NEVER_GIVEN_OUT
 from oncekeeper.node.coordinator.dispatcher import Dispatcher
 from oncekeeper.node.coordinator.in_flight import Claiming, Ticket

@@ -34,7 +34,8 @@ from oncekeeper.node.coordinator.base.settlements import (
     is_unfit,
     make_work,
 )
-from oncekeeper.node.coordinator.base.slices import GUEST, SpanReader, TaskSlice
+from oncekeeper.node.coordinator.base.slices import GUEST, TaskSlice
+from oncekeeper.node.coordinator.base.spans import SpanReader
 from oncekeeper.node.coordinator.dead_letters import (
     UndecodableBatch,
     is_false_alarm,

@@ -30,7 +30,8 @@ from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.delay_port import ENQUEUE, has_order
 from oncekeeper.node.coordinator.base import messages as m
-from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
+from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKEN, refused
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.line_up import LineUp

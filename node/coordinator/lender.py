@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 from oncekeeper.message.flows import order_of
 from oncekeeper.node.coordinator.base.loans import LOAN_MS, LentTasks, Loan, Wish, code_of
 from oncekeeper.node.coordinator.base.pasts import divided
-from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.intake import Intake
 from oncekeeper.node.coordinator.scheduling.limit_gate import ANSWER_TIME_FACTOR
 from oncekeeper.node.coordinator.state import CoordinatorState

@@ -20,11 +20,12 @@ from typing import Protocol
 from oncekeeper.node.coordinator.backlog import Backlog
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.body_room import BodyRoom
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import Closings
-from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.dead_letters import Parking
 from oncekeeper.node.coordinator.in_flight import ClaimedIds
 from oncekeeper.node.coordinator.moved_keys import MovedKeys

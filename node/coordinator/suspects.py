@@ -52,13 +52,14 @@ from oncekeeper.dedup.pasts import NO_PAST, Past
 from oncekeeper.dedup.suspects import Suspect, is_parked
 from oncekeeper.message.firings import scheduled_ms
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.older_attempts import may_be_of_recovery
 from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, may_have_other_id, restored_steps
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
-from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed
 from oncekeeper.node.coordinator.moved_keys import MovedKeys
 from oncekeeper.node.coordinator.other_apps import OtherApps
 from oncekeeper.raft.ledger.commands import Rule, Verdict

@@ -21,7 +21,8 @@ from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.chaos_hooks import CrashPoint
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.loans import Loan, Wish
-from oncekeeper.node.coordinator.base.slices import TaskSlice, share_out
+from oncekeeper.node.coordinator.base.slices import TaskSlice
+from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.coordinator import Coordinator
 from oncekeeper.node.effects.delay_effects import DelayEffects
 from oncekeeper.node.effects.flow_reader import FlowReader

@@ -18,9 +18,9 @@ claim, such a task needs a *permit*: the ledger's permission to run under the or
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 import msgspec
 
@@ -28,9 +28,7 @@ from oncekeeper.dedup.ids import Ids, TaskId, ids_of
 from oncekeeper.log.delay_port import WaitRow
 from oncekeeper.log.fingerprints import fingerprints_of
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
-from oncekeeper.raft.ledger.answers import Span
 
-T = TypeVar("T")
 GUEST: Final = -1
 """Stands in ``TaskSlice.epoch`` for *borrowed* tasks. The owner of their partition had no free worker, and has sent
 them to this node to claim and run (node/coordinator/sharing/borrower.py). The owner times their retries."""
@@ -440,51 +438,6 @@ def is_delayed(batch: TaskBatch) -> bool:
     log again when it is due. That copy is marked ENQUEUED, and does not wait again. The copy of a due task that is
     parked, or moved to another node, has that mark, too."""
     return bool(batch.due_ms) and batch.then != ENQUEUED
-
-
-class Mailbox(list[T]):
-    """A list that one part of the coordinator fills, and another part empties with ``take``."""
-
-    def take(self) -> Sequence[T]:
-        if not self:
-            return ()
-        taken = self[:]
-        self.clear()
-        return taken
-
-
-class SpanReader:
-    """Reads an answer of the ledger, piece by piece. The answer covers the ids of several pieces in order. It is a
-    list of *spans*, each with one outcome for the next ``count`` ids."""
-
-    def __init__(self, spans: Iterable[Span]) -> None:
-        self._rest = iter(spans)
-        """The spans that were not begun yet."""
-        self._span: Span | None = None
-        """The span that is being read; None before the first."""
-        self._left = 0
-        """For how many more ids it holds."""
-
-    def take(self, piece: TaskSlice) -> list[tuple[TaskSlice, Span]]:
-        """Splits the piece where its answers differ, and returns each part with its answer."""
-        parts: list[tuple[TaskSlice, Span]] = []
-        at = 0
-        while at < piece.count:
-            if self._span is None or self._left == 0:
-                self._span = next(self._rest)
-                self._left = self._span.count
-            count = min(self._left, piece.count - at)
-            parts.append((piece.part(at, count), self._span))
-            at += count
-            self._left -= count
-        return parts
-
-
-def share_out(pieces: Iterable[TaskSlice], spans: Iterable[Span]) -> Iterator[tuple[TaskSlice, Span]]:
-    """Yields each piece, split where its answers differ, with its part of an answer for all ids in order."""
-    reader = SpanReader(spans)
-    for piece in pieces:
-        yield from reader.take(piece)
 
 
 def gather_ids(pieces: Iterable[TaskSlice]) -> Ids:

@@ -61,10 +61,11 @@ from oncekeeper.log.delay_port import (
 )
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base.flow_walk import FAILED, Before, key_of, with_lost_leads
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.messages import FlowsWalked, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.pasts import divided
-from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.commands import Result, Settle

@@ -31,7 +31,7 @@ from oncekeeper.log.delay_port import (
     range_start_of,
     when_resumed,
 )
-from oncekeeper.node.coordinator.base.slices import Mailbox
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.store_requests import ALL, LoadDue, PageLoad
 
 PAGE_ROWS = 1_024  # the most rows in one page of a scan

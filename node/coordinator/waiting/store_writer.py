@@ -37,8 +37,10 @@ from oncekeeper.log.delay_port import (
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.flow_walk import Before
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.partitions import Partitions
-from oncekeeper.node.coordinator.base.slices import Mailbox, SliceState, TaskSlice, share_out
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
+from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
 from oncekeeper.raft.ledger.answers import Outcome

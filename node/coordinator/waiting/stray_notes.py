@@ -26,8 +26,8 @@ from collections.abc import Iterable, Mapping
 from attrs import define, field
 
 from oncekeeper.dedup.value_rules import parse_rule
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.messages import LedgerReads
-from oncekeeper.node.coordinator.base.slices import Mailbox
 from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder
 from oncekeeper.raft.ledger.commands import NoteStrays
 

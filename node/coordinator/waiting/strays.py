@@ -40,9 +40,10 @@ from attrs import define, field
 from oncekeeper.dedup.ids import TaskId, serial_of
 from oncekeeper.dedup.value_rules import parse_rule
 from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.messages import Confirm, LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
-from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.base.stray_search import DeclaredOrder, StraySearch, StraysSearched
 from oncekeeper.node.coordinator.waiting.flows import Flows
 from oncekeeper.node.coordinator.waiting.stray_index import FirstOfValue, StrayIndex, needs_permit

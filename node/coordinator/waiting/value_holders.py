@@ -22,9 +22,10 @@ from attrs import define, field
 
 from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
+from oncekeeper.node.coordinator.base.mailbox import Mailbox
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.settings import ValueSettings
-from oncekeeper.node.coordinator.base.slices import Mailbox, TaskSlice
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.scheduling.lanes import Lanes
 from oncekeeper.node.coordinator.waiting.delays import Delays

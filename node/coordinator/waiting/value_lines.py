@@ -45,7 +45,8 @@ from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.partitions import Partitions
 from oncekeeper.node.coordinator.base.settings import ValueSettings
-from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed, share_out
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed
+from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.base.store_requests import ALL
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.former_turns import FormerTurns
