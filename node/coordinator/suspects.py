@@ -59,9 +59,10 @@ from oncekeeper.node.coordinator.base.pasts import by_past, divided
 from oncekeeper.node.coordinator.base.restored_steps import ASK_A_PERSON, may_have_other_id, restored_steps
 from oncekeeper.node.coordinator.base.settings import CoordinatorSettings
 from oncekeeper.node.coordinator.base.settlements import make_work, retry_delay_ms
-from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, gather_ids, is_keyed
+from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed
 from oncekeeper.node.coordinator.moved_keys import MovedKeys
 from oncekeeper.node.coordinator.other_apps import OtherApps
+from oncekeeper.node.coordinator.rulings import Ruling, take_commands
 from oncekeeper.raft.ledger.commands import Rule, Verdict
 from oncekeeper.raised.undecidable import is_undecidable
 from oncekeeper.worker.messages import Culprit, Ended, HandlerInfo, Mode, Part, Report
@@ -113,27 +114,6 @@ class _Doubt:
         return self.look_ms < self.since_ms + absent_ms
 
 
-@dataclass(slots=True)
-class _Ruling:
-    """A decision for the next *proposal*, the commands that the node sends to the ledger together."""
-
-    piece: TaskSlice
-    fence: int  # the claim that was lost
-    verdict: Verdict  # whether the tasks count as executed, may run again, or are held for a person
-    by: str
-    """Who has decided, such as "check" or "policy:rerun". ``reason`` says why, and people read both. With the
-    verdict HELD, the ledger also keeps this text as ``Suspect.held_by``, from which nodes see that the task is
-    parked."""
-    reason: str
-    delay_ms: int = 0
-    """How long the next attempt waits."""
-    may_repeat: bool = False
-    """Whether a second run of the task does no harm: the handler allows it ("rerun"), or it has a ready-made check,
-    such as ``checks.sql``, that rolls back the effect of a second attempt (``stops_repeats``). This matters if a
-    frozen machine wakes, and finishes the lost attempt after the ruling "not executed". With False, the ledger then
-    warns people if the task may have taken effect twice."""
-
-
 LOOK_MS = 50
 """How soon a doubt is looked at again while it waits for testimony, or for the log to say which handler has used
 its key in another queue (``_moved_keys``). Also the pause after a check that could not start."""
@@ -145,7 +125,6 @@ CHECK_AGAIN_MS_MAX = 30_000
 LOOKS_MAX = 500
 """The most doubts that one poll looks at. A bug may put thousands of tasks in doubt, and a long poll would block
 the event loop, which also sends the node's heartbeats."""
-RULINGS_MAX = 1_000  # the most rulings in one proposal, which has room for 4,096 commands of all kinds
 
 
 def away_until_ms(piece: TaskSlice, suspect: Suspect, past: Past, info: HandlerInfo) -> int:
@@ -185,7 +164,7 @@ class Suspects:
     """The doubts whose check runs. The Work's number maps to (doubt, how many of its tasks have no answer yet)."""
     _serials: Iterator[int] = field(factory=itertools.count, init=False)
     """Orders the doubts that have the same ``look_ms``."""
-    _rulings: deque[_Ruling] = field(factory=deque, init=False)
+    _rulings: deque[Ruling] = field(factory=deque, init=False)
     """The decisions that were not proposed yet."""
     _submitted_ms: dict[int, int] = field(factory=dict, init=False)
     """By fence: the earliest submit time (wall clock) among the tasks of that claim that this node has read; 0 if
@@ -418,7 +397,7 @@ class Suspects:
             # claim can get the same delay, and share a command.
             delay_ms = retry_delay_ms(Ids(((doubt.fence, 1),)), past.lost + 1, info)
         may_repeat = info is not None and (info.on_doubt == "rerun" or info.stops_repeats)
-        self._rulings.append(_Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))
+        self._rulings.append(Ruling(doubt.piece, doubt.fence, verdict, by, reason, delay_ms, may_repeat))
 
     def _park(self, doubt: _Doubt, reason: str) -> None:
         self._undecided[doubt] = None
@@ -490,7 +469,7 @@ class Suspects:
         # The reason may end with a colon and the text of an error. The ledger is not encrypted, so the settings may
         # forbid such texts there. Then only the parked task keeps it.
         told = doubt.reason if self._settings.tells_errors else doubt.reason.partition(":")[0]
-        self._rulings.append(_Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
+        self._rulings.append(Ruling(piece, doubt.fence, Verdict.HELD, "policy:hold", told))
         return True
 
     @property
@@ -498,22 +477,5 @@ class Suspects:
         return bool(self._rulings)
 
     def rulings(self) -> Iterator[tuple[Rule, list[TaskSlice]]]:
-        """Takes out up to RULINGS_MAX rulings to propose, and yields one command for all that say the same."""
-        rulings = [self._rulings.popleft() for _ in range(min(RULINGS_MAX, len(self._rulings)))]
-        groups: dict[tuple[int, Verdict, str, str, int, bool, bool], list[TaskSlice]] = {}
-        for ruling in rulings:
-            alike = (
-                ruling.fence,
-                ruling.verdict,
-                ruling.by,
-                ruling.reason,
-                ruling.delay_ms,
-                ruling.may_repeat,
-                is_keyed(ruling.piece),
-            )
-            groups.setdefault(alike, []).append(ruling.piece)
-        for (fence, verdict, by, reason, delay_ms, may_repeat, _), pieces in groups.items():
-            yield (
-                Rule(gather_ids(pieces), verdict, by, reason, fence, delay_ms, may_repeat=may_repeat),
-                pieces,
-            )
+        """Takes out the rulings for one proposal, and yields each command with the pieces that it is about."""
+        return take_commands(self._rulings)
