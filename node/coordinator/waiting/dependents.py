@@ -68,6 +68,7 @@ from oncekeeper.node.coordinator.base.pasts import divided
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice, is_keyed
 from oncekeeper.node.coordinator.waiting.flows import Flows, flow_of
 from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.raft.ledger.cancel_causes import LEAD_FAILED
 from oncekeeper.raft.ledger.commands import Result, Settle
 from oncekeeper.raft.ledger.events import Effects, MergeEnded, Resolved
 
@@ -287,7 +288,7 @@ class Dependents:
         piece.enter(SliceState.BLOCKED)
         if not self._partitions.is_ours(piece):
             return
-        by = f"the failure of task {id_text(failed)}"
+        by = LEAD_FAILED + id_text(failed)
         self._cancels.setdefault((by, is_keyed(piece)), []).append(piece)
 
     @property
