@@ -3,9 +3,10 @@ I/O).
 
 ``sort`` routes each piece by what our replica of the *ledger* (the cluster's replicated record of tasks) says of
 it: it has ended, it is in doubt, it waits for a time, or it is due. node/coordinator/line_up.py queues those that
-are due for a *claim*, the ledger's grant to run them. A piece that has waited, or that the ledger has refused,
-comes ``back`` and is sorted again. So are some waiting pieces when handlers or workers change. A *guest* (a task
-that another node has lent) is forgotten instead, because the lending node still has it.
+are due for a *claim*, the ledger's grant to run them, and node/coordinator/store_choice.py says which wait in the
+store. A piece that has waited, or that the ledger has refused, comes ``back`` and is sorted again. So are some
+waiting pieces when handlers or workers change. A *guest* (a task that another node has lent) is forgotten instead,
+because the lending node still has it.
 
 A *piece* is a part of one batch of tasks, or single tasks that the node has joined. The *store* is a table beside
 the log, in which waiting tasks have *rows*; ``piece.row`` is set for tasks that came from there. A partition's
@@ -25,10 +26,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 
-from oncekeeper.dedup.ids import TaskId
 from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import ValueRule
-from oncekeeper.log.delay_port import ENQUEUE, has_order
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.base.spans import share_out
@@ -36,10 +35,10 @@ from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKE
 from oncekeeper.node.coordinator.joined_tasks import join_admitted
 from oncekeeper.node.coordinator.line_up import LineUp
 from oncekeeper.node.coordinator.state import CoordinatorState
+from oncekeeper.node.coordinator.store_choice import is_for_store, is_near_retry
 from oncekeeper.node.coordinator.waiting.delay_rules import (
     DUE_LOOK_MS,
     EARLY_LOOK_MS,
-    always_goes_to_store,
     due_by_message,
     is_far_retry,
 )
@@ -55,8 +54,6 @@ which a lagging replica does not show. So the node believes its replica about th
 
 MERGED: another task runs in its place. Nobody can retry a merged task, but it is cancelled if that other one fails
 for good, and can be retried then."""
-_ENDED = (Outcome.EXECUTED, *_NOT_FINAL)
-"""The outcomes of tasks that have ended, for good or not."""
 
 
 class Intake:
@@ -262,8 +259,8 @@ class Intake:
             self.sort(refused(piece.part(at, 1), why))
 
     def _route_first(self, piece: TaskSlice, span: Span) -> None:
-        if self._is_for_store(piece, span):
-            is_early = span.outcome is Outcome.EARLY and not self._is_near_retry(piece, span)
+        if is_for_store(self._state, piece, span):
+            is_early = span.outcome is Outcome.EARLY and not is_near_retry(self._state, piece, span)
             early_ms = self._state.wall_ms + span.detail if is_early else 0
             self._store_writer.hand_on(piece, max(early_ms, due_by_message(piece)))
             return
@@ -356,59 +353,6 @@ class Intake:
             for part, _ in self._lines.enter(some, rule):
                 part.enter(SliceState.SORTING)
                 yield part
-
-    def _is_near_retry(self, piece: TaskSlice, span: Span) -> bool:
-        """Whether the tasks are retries that are due within a minute. The ledger keeps their due time by its own
-        clock. That time is not written to the store, where a wrong wall clock could make them late."""
-        return not is_far_retry(span.detail) and all(
-            self._ledger.describe(each).why == "retry" for each in piece.ids
-        )
-
-    def _is_held(self, piece: TaskSlice) -> bool:
-        """Whether only a reschedule before their first claim keeps the tasks waiting: by its new time, or by the
-        *hold* that it sets while it works. Unlike a retry's delay, that is no reason to go to the store, however
-        long it is. A reschedule takes a row as proof that a task is still delayed. So if a task that already waits
-        in its queue for a worker got a row, the reschedule would wrongly delay it."""
-        if not piece.is_delayed and all(map(self._is_rescheduled_far, piece.ids)):
-            # Neither a row nor its message delays the task (``is_delayed``). But the ledger has a due time for it
-            # that is over a minute away, as after two reschedules that overlapped. So it is delayed again, and
-            # needs a row by which people can see and move it.
-            return False
-        return all(self._ledger.describe(each).why == "held" for each in piece.ids)
-
-    def _is_rescheduled_far(self, task_id: TaskId) -> bool:
-        return is_far_retry(self._ledger.rescheduled_to_ms(task_id) - self._state.wall_ms)
-
-    def _is_for_store(self, piece: TaskSlice, span: Span) -> bool:
-        """Whether the tasks go to the store now. ``always_goes_to_store``: they were submitted with a delay of over
-        two seconds, or with a delay and an order."""
-        if span.outcome is Outcome.EARLY and is_far_retry(span.detail) and not self._is_held(piece):
-            # The ledger wants a wait of over a minute, for a retry or after a reschedule. So the tasks go to the
-            # store, unless they are ordered and have no permit (``values.of``). Such a task has not run, so its
-            # time comes from a reschedule. It stays in memory: with that later time in a row, the tasks behind it
-            # in its line would overtake it.
-            return not has_order(piece.batch) or any(self._ledger.values.of(piece.ids))
-        if (
-            piece.row is not None
-            or span.outcome in _ENDED
-            or not (always_goes_to_store(piece.batch) or self._changes_place(piece))
-        ):
-            return False
-        # A row with a due time is taken as proof that its task has not run. So a task that is due must not get one
-        # if it is so old that the ledger may have forgotten its run (``may_have_run``).
-        return due_by_message(piece) > self._state.wall_ms or not self._partitions.may_have_run(piece)
-
-    def _changes_place(self, piece: TaskSlice) -> bool:
-        """Whether the tasks must keep an order, and are delayed with ENQUEUE: when they are due, a copy of them is
-        appended to the log, and so they go to the end of their queue.
-
-        Only the store appends that copy, so they go there even if their delay is short. The copy is needed if a
-        submitter did not know the rule, so that the value has tasks in several partitions. The nodes then search
-        all partitions to find the order, and that search lists the copy, but not the first message
-        (node/coordinator/waiting/strays.py). A task that ran without the copy could overtake an earlier one of its
-        value."""
-        rule = self._lanes.rule_of(piece) if piece.batch.then == ENQUEUE else None
-        return rule is not None and rule.keeps_order
 
     def back(self, piece: TaskSlice) -> None:
         """Sorts a piece again after it has waited. If it came from the store, it is first fetched from there again,

@@ -21,7 +21,8 @@ In one more case a task goes to the store, however short its delay is: its handl
 submitted with ``when_due="enqueue"``, which has the store append a copy of it to its queue when it is due. Its
 message may name no order, because the submitter did not know of it. The nodes then search the log for the tasks of
 that order. The search lists the copy, and not the first message. A task that waited in memory would run without a
-copy, and could overtake an earlier one. This case depends on the handler, so node/coordinator/intake.py decides it.
+copy, and could overtake an earlier one. This case depends on the handler, so node/coordinator/store_choice.py
+decides it.
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ most so long, because the wall clock may be set meanwhile.
 
 It is also the time between looks in a rarer case. After or during a reschedule, the ledger may refuse to let a task
 run for more than RETRY_HAND_ON_MS. Such a long wait is usually spent in the store. But the task stays in memory if
-a row could wrongly delay it, or let later tasks of its order overtake it (``_is_for_store`` in
-node/coordinator/intake.py). The node keeps looking at it, because another reschedule may end its wait early."""
+a row could wrongly delay it, or let later tasks of its order overtake it (node/coordinator/store_choice.py). The
+node keeps looking at it, because another reschedule may end its wait early."""
 EARLY_LOOK_MS = 50
 """If the ledger says that it is too early for a task, such as a retry, the time of the node's next look at that
 task is rounded up to a multiple of this. So the node handles many such tasks together.
@@ -67,7 +68,7 @@ ledger has not seen yet. The task then waits EARLY_LOOK_MS longer, so that they 
 
 def always_goes_to_store(batch: TaskBatch) -> bool:
     """Whether the tasks of this message go to the store, whichever node reads them, and even if they are due by
-    then. ``_is_for_store`` in node/coordinator/intake.py makes exceptions, as for tasks that have ended or came
+    then. node/coordinator/store_choice.py makes exceptions, as for tasks that have ended or came
     from the store. Another is a due task so old that the ledger may have forgotten its run, because a row with a
     due time counts as proof that its task has not run."""
     return is_delayed(batch) and (is_far(batch.due_ms - batch.submitted_ms) or has_order(batch))
