@@ -67,6 +67,8 @@ class LedgerReads:
     _state: LedgerState
     _suspect_listing: SuspectListing
 
+    # --- the ledger itself ----------------------------------------------------------------------------------
+
     @property
     def applied_index(self) -> int:
         return self._state.index
@@ -82,13 +84,6 @@ class LedgerReads:
         return self._state.speaks
 
     @property
-    def heard(self) -> Mapping[int, Heartbeat]:
-        """The last heartbeat of each live session, by its number. The command that opened the session counts as
-        one. Snapshots lack the heartbeats, so after a snapshot was loaded, a session is missing until its next
-        heartbeat."""
-        return MappingProxyType(self._state.heard)
-
-    @property
     def now_ms(self) -> int:
         return self._state.now_ms
 
@@ -98,19 +93,6 @@ class LedgerReads:
         five seconds at ``wall_ms`` (the wall clock now), this returns about what it will show after catching up.
         Like the catch-up, this adds at most a quarter of the time for which ended tasks are remembered."""
         return time_at(self._state, wall_ms)
-
-    @property
-    def firsts(self) -> FirstSubmits:
-        """The task log may have several submits of one id, with different arguments or options. For such ids, this
-        has a checksum of the submit that first asked to run; one with another checksum may not run. The caller must
-        not change it: only ``apply`` may."""
-        return self._state.firsts
-
-    @property
-    def run_doubt(self) -> RunDoubt:
-        """Which runs of workflows might start a step twice, because the task log may have lost the end of their
-        histories."""
-        return self._state.run_doubt
 
     @property
     def database_ms(self) -> int:
@@ -124,6 +106,26 @@ class LedgerReads:
     @property
     def settings(self) -> LedgerSettings:
         return self._state.settings
+
+    def highest_sequence(self, proposer: int) -> int:
+        """Each sender of commands (*proposer*) has a random id, and numbers its batches of commands from 1. Returns
+        the highest such number that the ledger has applied; 0 if there is none, or the ledger has forgotten the
+        proposer (raft/ledger/tokens.py)."""
+        return self._state.tokens.highest(proposer)
+
+    @property
+    def access(self) -> Mapping[str, Access]:
+        """The people and programs that have an access key of their own, by name. It may have expired."""
+        return MappingProxyType(self._state.access)
+
+    # --- nodes and remote workers ---------------------------------------------------------------------------
+
+    @property
+    def heard(self) -> Mapping[int, Heartbeat]:
+        """The last heartbeat of each live session, by its number. The command that opened the session counts as
+        one. Snapshots lack the heartbeats, so after a snapshot was loaded, a session is missing until its next
+        heartbeat."""
+        return MappingProxyType(self._state.heard)
 
     @property
     def sessions(self) -> Mapping[int, Session]:
@@ -144,10 +146,6 @@ class LedgerReads:
         """Returns the live leases, and the absent ones."""
         return self._state.all_leases()
 
-    def holds(self, ids: Ids, fence: int) -> bool:
-        """Whether some of these ids are still claimed under this fence."""
-        return any(claim is not None and claim.fence == fence for _, claim in self.claims(ids))
-
     @property
     def codes(self) -> Mapping[bytes, WorkerCode]:
         """The codes that remote workers have declared, by digest. At least one stays when all workers have gone, so
@@ -164,11 +162,6 @@ class LedgerReads:
         """Returns each handler of the code that this node has declared last, with its queue."""
         code = self._state.code_of.get(node)
         return () if code is None else self._state.node_codes[code].handler_queues
-
-    def claimed_by(self, holder: int) -> int:
-        """Returns how many tasks a session or lease has claimed now; 0 for an unknown one."""
-        held = self._state.open.get(holder)
-        return 0 if held is None else held.count
 
     def served_queues(self) -> dict[str, frozenset[str]]:
         """Returns the queues whose tasks each live node takes; an empty set: those of all queues.
@@ -198,16 +191,12 @@ class LedgerReads:
         """The number of the session that was opened last; 0 if there was none."""
         return self._state.last_session
 
-    def highest_sequence(self, proposer: int) -> int:
-        """Each sender of commands (*proposer*) has a random id, and numbers its batches of commands from 1. Returns
-        the highest such number that the ledger has applied; 0 if there is none, or the ledger has forgotten the
-        proposer (raft/ledger/tokens.py)."""
-        return self._state.tokens.highest(proposer)
-
     @property
     def was_ever_joined(self) -> bool:
         """Whether any node has ever joined this ledger."""
         return bool(self._state.nodes)
+
+    # --- the states of tasks --------------------------------------------------------------------------------
 
     def classify(self, ids: Ids) -> tuple[Span, ...]:
         """Returns for each id what would keep a new session from claiming it, such as EXECUTED, HELD (it is
@@ -231,13 +220,8 @@ class LedgerReads:
         """Returns the state of one id."""
         return state_of(self._state, task_id)
 
-    def suspects(self, after: TaskId | None, limit: int) -> tuple[SuspectRun, ...]:
-        """Returns up to ``limit`` suspects after the id ``after`` in canonical order. None: from the first one on.
-
-        ``limit`` counts ids. Each ``SuspectRun`` is one key, or consecutive numbers that are in the same doubt.
-        The first call after a change of any suspect sorts all of them; further calls are fast.
-        """
-        return page(self._suspect_listing.of(self._state), after, limit)
+    def counts(self) -> Counts:
+        return self._state.counts()
 
     def dead_letters(
         self, after: TaskId | None, limit: int, entries_max: int
@@ -248,12 +232,44 @@ class LedgerReads:
         more follow."""
         return self._state.states.failed.dead_after(after, limit, entries_max)
 
-    def suspicions(self, ids: Ids) -> list[tuple[int, Suspect | None]]:
-        """Returns (count, suspect or None) for the ids in their order; ``count`` neighbours share one answer."""
-        found: list[tuple[int, Suspect | None]] = []
-        for count, value in self._state.states.unended.spans(ids):
-            found.append((count, value if isinstance(value, Suspect) else None))
-        return found
+    def unclaimed(self, until_ms: int) -> Iterator[Ids]:
+        """Yields all suspects, and then the tasks whose next attempt was due by this ledger time, the oldest first.
+
+        It may also yield tasks that are due up to a minute later, or are no longer suspects or waiting. So check
+        each with ``describe``. The ledger may change while the caller iterates."""
+        state = self._state
+        for index in list(state.suspects.values()):
+            for fence in index.numbers():
+                yield from index.parts(fence)
+        # No index lists waiting tasks by due time, but ``retiring`` can serve: it lists each under the minute in
+        # which the ledger may forget it, which is a fixed time (``closed_retention_ms``) after it is due.
+        last_step = (until_ms + state.settings.closed_retention_ms) // state.FORGET_STEP_MS
+        for step in state.retiring.numbers():
+            if step <= last_step:
+                yield from state.retiring.parts(step)
+
+    @property
+    def firsts(self) -> FirstSubmits:
+        """The task log may have several submits of one id, with different arguments or options. For such ids, this
+        has a checksum of the submit that first asked to run; one with another checksum may not run. The caller must
+        not change it: only ``apply`` may."""
+        return self._state.firsts
+
+    # --- claims and earlier attempts ------------------------------------------------------------------------
+
+    def holds(self, ids: Ids, fence: int) -> bool:
+        """Whether some of these ids are still claimed under this fence."""
+        return any(claim is not None and claim.fence == fence for _, claim in self.claims(ids))
+
+    def claimed_by(self, holder: int) -> int:
+        """Returns how many tasks a session or lease has claimed now; 0 for an unknown one."""
+        held = self._state.open.get(holder)
+        return 0 if held is None else held.count
+
+    def open_claims(self, session: int) -> Iterator[tuple[Ids, int, int]]:
+        """Yields (ids, fence, attempt) of the claims of a session or lease, ordered by fence."""
+        for ids, claim in open_claims(self._state, session):
+            yield ids, claim.fence, claim.attempt
 
     def claims(self, ids: Ids) -> list[tuple[int, OpenClaim | None]]:
         """Returns (count, open claim or None) for the ids in their order."""
@@ -263,6 +279,10 @@ class LedgerReads:
     def pasts(self, ids: Ids) -> list[tuple[int, Past]]:
         """Returns (count, what is known of their earlier attempts) for the ids in their order."""
         return [(count, past or NO_PAST) for count, past in self._state.pasts.spans(ids)]
+
+    @property
+    def has_pasts(self) -> bool:
+        return bool(self._state.pasts)
 
     def lost_fence(self, task_id: TaskId) -> int | None:
         """Returns the fence of the task's first claim that was put in doubt or given back. None if there was none,
@@ -280,6 +300,13 @@ class LedgerReads:
             return [(len(ids), False)]
         spans = self._state.states.spans(ids)
         return [(count, isinstance(value, Waiting) and value.how == "retry") for count, value in spans]
+
+    def retried(self, ids: Ids) -> list[TaskId]:
+        """Returns those of the ids that were claimed before, and wait for another attempt."""
+        parts = cut(ids, self._state.states.unended.spans(ids))
+        return [
+            each for part, _, value in parts if isinstance(value, Waiting) and value.fence for each in part
+        ]
 
     def claimed_not_before_ms(self, fence: int) -> int:
         """Returns a time (wall clock) before which no task has started under this fence; 0 if this replica does
@@ -303,9 +330,7 @@ class LedgerReads:
 
         return [(count, wait_ms(value)) for count, value in state.states.spans(ids)]
 
-    @property
-    def has_pasts(self) -> bool:
-        return bool(self._state.pasts)
+    # --- cancels and reschedules ----------------------------------------------------------------------------
 
     def stops(self, ids: Ids) -> list[tuple[int, str | None]]:
         """Returns (count, who has cancelled them while they ran, or None) for the ids in their order. The ledger
@@ -371,6 +396,23 @@ class LedgerReads:
             for each in part
         )
 
+    # --- tasks in doubt -------------------------------------------------------------------------------------
+
+    def suspects(self, after: TaskId | None, limit: int) -> tuple[SuspectRun, ...]:
+        """Returns up to ``limit`` suspects after the id ``after`` in canonical order. None: from the first one on.
+
+        ``limit`` counts ids. Each ``SuspectRun`` is one key, or consecutive numbers that are in the same doubt.
+        The first call after a change of any suspect sorts all of them; further calls are fast.
+        """
+        return page(self._suspect_listing.of(self._state), after, limit)
+
+    def suspicions(self, ids: Ids) -> list[tuple[int, Suspect | None]]:
+        """Returns (count, suspect or None) for the ids in their order; ``count`` neighbours share one answer."""
+        found: list[tuple[int, Suspect | None]] = []
+        for count, value in self._state.states.unended.spans(ids):
+            found.append((count, value if isinstance(value, Suspect) else None))
+        return found
+
     def suspects_of(self, node: str) -> tuple[SuspectRun, ...]:
         """Returns the suspects whose claim this node had, in canonical order.
 
@@ -386,22 +428,6 @@ class LedgerReads:
     def suspect_fences(self) -> set[int]:
         """Returns the fences of the claims that have become the present suspects."""
         return {fence for held in self._state.suspects.values() for fence in held.numbers()}
-
-    def unclaimed(self, until_ms: int) -> Iterator[Ids]:
-        """Yields all suspects, and then the tasks whose next attempt was due by this ledger time, the oldest first.
-
-        It may also yield tasks that are due up to a minute later, or are no longer suspects or waiting. So check
-        each with ``describe``. The ledger may change while the caller iterates."""
-        state = self._state
-        for index in list(state.suspects.values()):
-            for fence in index.numbers():
-                yield from index.parts(fence)
-        # No index lists waiting tasks by due time, but ``retiring`` can serve: it lists each under the minute in
-        # which the ledger may forget it, which is a fixed time (``closed_retention_ms``) after it is due.
-        last_step = (until_ms + state.settings.closed_retention_ms) // state.FORGET_STEP_MS
-        for step in state.retiring.numbers():
-            if step <= last_step:
-                yield from state.retiring.parts(step)
 
     def overruled_of(self, node: str) -> tuple[SuspectRun, ...]:
         """Returns the claims of this node that were resolved as "not executed" after it went silent or registered
@@ -424,31 +450,13 @@ class LedgerReads:
         ids."""
         return [each for each in self._state.late_effects.items() if not each[1].dismissed_by]
 
-    def counts(self) -> Counts:
-        return self._state.counts()
-
-    def open_claims(self, session: int) -> Iterator[tuple[Ids, int, int]]:
-        """Yields (ids, fence, attempt) of the claims of a session or lease, ordered by fence."""
-        for ids, claim in open_claims(self._state, session):
-            yield ids, claim.fence, claim.attempt
-
     @property
-    def queues(self) -> Mapping[str, QueueSetting]:
-        """The queues that were ever paused or resumed, by name. All other queues run."""
-        return MappingProxyType(self._state.queues)
+    def run_doubt(self) -> RunDoubt:
+        """Which runs of workflows might start a step twice, because the task log may have lost the end of their
+        histories."""
+        return self._state.run_doubt
 
-    @property
-    def access(self) -> Mapping[str, Access]:
-        """The people and programs that have an access key of their own, by name. It may have expired."""
-        return MappingProxyType(self._state.access)
-
-    def paused(self, queue: str) -> bool:
-        setting = self._state.queues.get(queue)
-        return setting is not None and setting.paused
-
-    def paused_queues(self) -> frozenset[str]:
-        queues = self._state.queues  # a node asks this at each event, and most clusters have none
-        return frozenset([name for name, setting in queues.items() if setting.paused] if queues else ())
+    # --- for how long ended tasks are remembered ------------------------------------------------------------
 
     @property
     def keys_kept_ms(self) -> int:
@@ -477,12 +485,20 @@ class LedgerReads:
         The command ``Renew`` would then keep them for longer."""
         return is_fading(self._state, ids)
 
-    def retried(self, ids: Ids) -> list[TaskId]:
-        """Returns those of the ids that were claimed before, and wait for another attempt."""
-        parts = cut(ids, self._state.states.unended.spans(ids))
-        return [
-            each for part, _, value in parts if isinstance(value, Waiting) and value.fence for each in part
-        ]
+    # --- queues, handlers and values ------------------------------------------------------------------------
+
+    @property
+    def queues(self) -> Mapping[str, QueueSetting]:
+        """The queues that were ever paused or resumed, by name. All other queues run."""
+        return MappingProxyType(self._state.queues)
+
+    def paused(self, queue: str) -> bool:
+        setting = self._state.queues.get(queue)
+        return setting is not None and setting.paused
+
+    def paused_queues(self) -> frozenset[str]:
+        queues = self._state.queues  # a node asks this at each event, and most clusters have none
+        return frozenset([name for name, setting in queues.items() if setting.paused] if queues else ())
 
     @property
     def classes(self) -> Mapping[str, HandlerClass]:
