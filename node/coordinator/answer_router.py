@@ -7,9 +7,9 @@ tasks, or decides whether an attempt with an unknown result took effect. With th
 or an order hold for each *value*, such as each customer. A task of such a handler also needs a *permit*. It waits
 for that in its value's *line*, and the command that asks for it is an *admit*.
 
-A *piece* is tasks that the node handles together. A *span* is the ledger's answer for several ids in a row. A
-node's registration in the ledger is its *session*, and a remote worker's is its *lease*. Claims belong to one of
-these, and both end unless they are renewed.
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *span* is the ledger's answer
+for several ids in a row. A node's registration in the ledger is its *session*, and a remote worker's is its
+*lease*. Claims belong to one of these, and both end unless they are renewed.
 """
 
 from __future__ import annotations

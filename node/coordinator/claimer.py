@@ -11,7 +11,7 @@ handler's *rule* sets. A task then needs a *permit* for its value before its cla
 *line*, and an *admit* asks for it. With ``unique`` or ``debounce``, an admit may instead *merge* the task into
 another, so that only one of them runs.
 
-A *piece* is a part of one batch of tasks, or single tasks that the node treats as one. A *lane* has the pieces that
+A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *lane* has the pieces that
 wait for one pool of workers. A *guest* is a task that this node has borrowed from another one. A *scope* is a queue
 or handler that has a limit of rate or concurrency.
 

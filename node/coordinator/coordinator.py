@@ -14,7 +14,7 @@ The *log* has the submitted tasks, and the *store* beside it those that wait on 
 the offset at which its next owner would begin to read. The *ledger* (the cluster's replicated record of tasks)
 grants the *claim* to run a task, under a number, the *fence*. To *settle* is to tell the ledger how the attempt has
 ended. From that end until the ledger answers, the task is *closing*. A task is *deferred* while it is written to
-the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node treats as one.
+the store. A *piece* or *slice* is a part of one batch of tasks, or single tasks that the node has joined.
 
 A *session* is this node's registration in the ledger. A *ticket* is the number by which an answer names its
 request, such as a *proposal*: the commands that go to the ledger together.

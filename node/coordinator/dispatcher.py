@@ -7,7 +7,7 @@ about to go to a worker, or is being settled. Settlements wait for the next *pro
 ledger together (node/coordinator/claimer.py). A task that has failed for good (a *dead letter*) is *parked* before
 it is settled: its message is stored for a person.
 
-A *piece* is a part of one batch of tasks, or tasks that were submitted singly, and that the node treats as one to
+A *piece* is a part of one batch of tasks, or tasks that were submitted singly, and that the node has joined to
 save time. A *Work* is the tasks that a worker gets in one message. ``piece.seat`` names the *remote worker* that
 gets them, which connects over the network and holds its claims itself; it is None for this node's own workers. A
 *slot* is a worker's room for one running task.

@@ -5,7 +5,7 @@
 
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and a *settlement*
 tells the ledger how the attempt has ended. With ``per``, a task also needs a *permit* for its value, such as one
-customer. A *piece* is a part of one batch of tasks, or single tasks that the node has combined. A task is *in
+customer. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A task is *in
 doubt* if nobody knows whether it has taken effect. A *ruling* on it says "executed" or "not executed", or leaves
 that to a person.
 """

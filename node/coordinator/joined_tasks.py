@@ -1,11 +1,12 @@
 """Joins tasks that were submitted one by one into slices, so that they cost as little as a batch (no I/O).
 
-A *slice* or *piece* is a group of tasks that the node handles as one. Each single submit is an entry of the log,
-with its own options (its *header*). Entries of one read may be joined if they differ only in id, idempotency key,
-arguments (*body*), trace (``traceparent``), and in when and by whom they were submitted. A task's id is a number,
-or 16 bytes: the hash of its key, or random. The *ledger* (the cluster's replicated record of tasks) needs more room
-for a slice that has more ranges of consecutive numbers. So a joined slice has its tasks in the order of their
-numbers, which each submitting program counts up. Tasks with other ids stay in the order of the log.
+A *slice* or *piece* is a part of one batch of tasks, or single tasks that the node has joined. Each single submit
+is an entry of the log, with its own options (its *header*). Entries of one read may be joined if they differ only
+in id, idempotency key, arguments (*body*), trace (``traceparent``), and in when and by whom they were submitted. A
+task's id is a number, or 16 bytes: the hash of its key, or random. The *ledger* (the cluster's replicated record of
+tasks) needs more room for a slice that has more ranges of consecutive numbers. So a joined slice has its tasks in
+the order of their numbers, which each submitting program counts up. Tasks with other ids stay in the order of the
+log.
 
 The *store* is a table of waiting tasks beside the log; ``piece.row`` is set for tasks that came from there. Rows of
 one fetch are joined in the same way, if they have only waited for a paused queue or for room in memory.

@@ -2,7 +2,7 @@
 *sorts* them: it decides where each waits (no I/O).
 
 Tasks come from the *log*, to which they were submitted, and from the *store*, a table beside it in which waiting
-tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node treats as one. A *second
+tasks have *rows*. A *piece* is a part of one batch of tasks, or single tasks that the node has joined. A *second
 read* gets back the tasks of one stream (queue, handler and priority) that were left in the log for lack of room.
 
 A *line* has the tasks of one value of ``per``, such as one customer, that wait for a *permit* to run from the

@@ -28,7 +28,7 @@ class Stops:
         self._stopped.add(task_id)
 
     def holds(self, piece: TaskSlice) -> bool:
-        """Whether at least one task of the piece (some tasks that the node handles as one) must not start. The
+        """Whether at least one task of the piece (a part of a batch, or joined tasks) must not start. The
         caller then gives back the claim of the whole piece. The ledger cancels the stopped tasks, and the others
         can be claimed again."""
         return any(piece.holds(task_id) for task_id in self._stopped)

@@ -3,7 +3,7 @@
 The other limits on the coordinator's backlog count tasks, which is enough while they are small. A batch is *heavy*
 if its tasks have more than LIGHT_BYTES on average. The bytes of heavy batches are counted here, in whatever state
 their tasks are, from the read until they leave the memory. Tasks borrowed from another node do not count. A *batch*
-is tasks that were submitted together, or single tasks that the node has combined. A *piece* is all or a part of one
+is tasks that were submitted together, or single tasks that the node has joined. A *piece* is all or a part of one
 batch; ``piece.weight`` is what ``weight_of`` returns for that batch.
 
 A *stream* is the tasks of one queue, handler and priority; delayed tasks form streams of their own. As with the

@@ -1,4 +1,4 @@
-"""Divides pieces (tasks that the node treats as one) by their tasks' *past*: what the *ledger* (the cluster's
+"""Divides pieces (parts of batches, or joined tasks) by their tasks' *past*: what the *ledger* (the cluster's
 replicated record of tasks) remembers of their earlier attempts, besides how many there were (no I/O).
 
 For example, it counts the attempts that were lost in crashes (dedup/pasts.py). Nearly all tasks have no past,

@@ -3,8 +3,8 @@
 A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to run a task, and its *fence* is
 the claim's number. A *settlement* closes it, with the result of the attempt: DONE, RETRY, DEAD (failed for good),
 DOUBT (it may or may not have taken effect) or RELEASED (it never started). A *piece* is some tasks of one queue and
-handler that the node treats as one, and a *Work* the tasks that a worker gets in one message. To *park* a task is
-to store its message for a person. The *history* records each attempt for people, and has the results that
+handler, from one batch or joined by the node, and a *Work* the tasks that a worker gets in one message. To *park* a
+task is to store its message for a person. The *history* records each attempt for people, and has the results that
 clients ask for."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The pieces (tasks that the node treats as one) that wait in memory until a time of the monotonic clock (no I/O).
+"""The pieces (parts of batches, or joined tasks) that wait in memory until a time of the monotonic clock (no I/O).
 
 Some wait for a limit of their *value*, which is what a handler's option ``per`` names, such as one customer. Their
 wait ends early when that limit may have room again (``take_of``)."""

@@ -3,7 +3,7 @@
 
 The replica may lag. It may show a task as dead, for example, although a person has retried it since. A *Confirm* is
 a request that is answered when the replica has all that the ledger decided before the request. A Confirm that is
-under way already may miss the latest decisions. So a *piece* (some tasks that the node handles as one) always waits
+under way already may miss the latest decisions. So a *piece* (a part of a batch, or joined tasks) always waits
 for the next Confirm.
 """
 

@@ -16,7 +16,7 @@ unrelated tasks have one id, and the one that comes second becomes a dead letter
 itself need no fingerprint unless their number was ever bound, so that a large batch costs nothing more. If another
 producer names a number that was used without a fingerprint, the node searches the log for the first task, and
 compares the two. A *piece* is some neighbouring tasks of one batch, or a JoinedSlice: single tasks that the node
-has combined. Each of its ``members`` is one task with its own batch, so some may be foreign and others not.
+has joined. Each of its ``members`` is one task with its own batch, so some may be foreign and others not.
 """
 
 from __future__ import annotations
