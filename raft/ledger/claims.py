@@ -58,6 +58,7 @@ from oncekeeper.raft.ledger.answers import Answered, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Claim, Extend, Fact, Lost, Result, Settle, Settlement
 from oncekeeper.raft.ledger.events import Freed, Suspected, Testified
 from oncekeeper.raft.ledger.fingerprints import bind, bind_all_new, check_fingerprints
+from oncekeeper.raft.ledger.id_checks import check_ids, check_room
 from oncekeeper.raft.ledger.input_checks import check_number, reject
 from oncekeeper.raft.ledger.late_reports import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
@@ -89,14 +90,14 @@ def claim(state: LedgerState, command: Claim) -> Answered:
     # the time since this command.
     state.note_work()
     ids = command.ids
-    total = state.check_ids("ids", ids)
+    total = check_ids(state, "ids", ids)
     check_number("attempt", command.attempt, 0, 2**31)
     check_fingerprints(state, command.fingerprints, total)
     if state.version >= GRACES_SINCE:
         # The grace is how long the tasks may run on after their holder has expired, before they are suspects.
         check_number("grace_ms", command.grace_ms, 0, state.settings.retry_delay_ms_max)
     if command.after is not None and state.version >= AFTER_SINCE:
-        state.check_ids("after", command.after)
+        check_ids(state, "after", command.after)
         if not all(is_executed for _, is_executed in state.executed.spans(command.after)):
             reject("after: all of these tasks must be executed")
     spans: list[Span] = []
@@ -105,7 +106,7 @@ def claim(state: LedgerState, command: Claim) -> Answered:
         if total:
             put(spans, total, Outcome.LAPSED)
         return Answered(tuple(spans))
-    state.check_room("ids", ids)
+    check_room(state, "ids", ids)
     held = state.open[holder]
     if held.count + total > state.settings.session_claims_max:
         reject(
@@ -306,7 +307,7 @@ def extend(state: LedgerState, command: Extend) -> Answered:
     """A program outside of the cluster has fetched these claimed tasks from a node, and that node has given it more
     time (``command.ms`` from now on). The ledger notes the time, because the program runs on if the node is
     lost."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     check_number("ms", command.ms, 1, state.settings.retry_delay_ms_max)
     spans: list[Span] = []
     for part, count, value in state.parts(command.ids):
@@ -334,7 +335,7 @@ def settle(state: LedgerState, command: Settle) -> Answered:
     state.note_work()  # as in ``claim``
     total = 0
     for settlement in command.settlements:
-        total += state.check_ids("settlements.ids", settlement.ids)
+        total += check_ids(state, "settlements.ids", settlement.ids)
         if settlement.delay_ms:
             check_number("settlements.delay_ms", settlement.delay_ms, 0, state.settings.retry_delay_ms_max)
     if total > state.settings.command_ids_max:

@@ -33,6 +33,7 @@ from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.answers import Answered, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Dismiss, Fact, Verdict
 from oncekeeper.raft.ledger.events import TESTIMONY, Resolved, Testified
+from oncekeeper.raft.ledger.id_checks import check_ids
 from oncekeeper.raft.ledger.input_checks import check_name, check_text
 from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.transitions import execute
@@ -81,7 +82,7 @@ def _went_on(state: LedgerState, ids: Ids, claim: Overruled, has_finished: bool)
 
 def dismiss(state: LedgerState, command: Dismiss) -> Answered:
     """Marks the tasks' late effects as dismissed. Answers SETTLED for a task that has one, and else NEW."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     check_name("by", command.by)
     check_text("reason", command.reason)
     spans: list[Span] = []

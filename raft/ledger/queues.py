@@ -47,6 +47,7 @@ from oncekeeper.raft.ledger.events import (
     QueueChanged,
 )
 from oncekeeper.raft.ledger.fingerprints import bind_revived, parked_submits
+from oncekeeper.raft.ledger.id_checks import check_ids, check_room
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.leaps import TIME_MS_MAX
 from oncekeeper.raft.ledger.limits import Limit
@@ -93,9 +94,9 @@ def cancel(state: LedgerState, command: Cancel) -> Answered:
     """Cancels the tasks among ``ids`` that never started or wait for a retry. They cannot start until a revive, or
     until the ledger forgets them after ``closed_retention_ms``. Running tasks are answered BUSY. But if
     ``command.running`` or ``command.after_attempt`` is set, they get no further attempt."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     check_text("by", command.by)
-    state.check_room("ids", command.ids)
+    check_room(state, "ids", command.ids)
     spans: list[Span] = []
     cancelled = Cancelled(0, command.by, state.now_ms)
     for part, count, value in state.parts(command.ids):
@@ -141,11 +142,11 @@ def revive(state: LedgerState, command: Revive) -> Answered:
     A person's retry has first stored (*parked*) the tasks' messages, which a node appends to the task log again.
     To bound its memory, the ledger forgets dead tasks after ``closed_retention_ms``. ``command.forgotten`` revives
     such tasks, too: the proposer has found their failure in the task log, or in a workflow's history."""
-    parked = parked_submits(state, command, state.check_ids("ids", command.ids))
+    parked = parked_submits(state, command, check_ids(state, "ids", command.ids))
     check_text("by", command.by)
     takes_forgotten = command.forgotten and state.version >= STEERING_SINCE
     if takes_forgotten:
-        state.check_room("ids", command.ids)
+        check_room(state, "ids", command.ids)
     now = state.now_ms
     spans: list[Span] = []
 
@@ -211,10 +212,10 @@ def _was_cancelled_later(state: LedgerState, command: Revive, value: object) -> 
 def close(state: LedgerState, command: Close) -> Answered:
     """Closes the dead letters among ``ids``. With ``forgotten`` it also closes unknown ids, whose failure the
     proposer has found elsewhere. All other tasks stay as they are."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     check_text("by", command.by)
     check_text("reason", command.reason)
-    state.check_room("ids", command.ids)
+    check_room(state, "ids", command.ids)
     spans: list[Span] = []
 
     def close_part(ids: Ids, count: int, dead: Dead | None) -> None:
@@ -260,13 +261,13 @@ def hold(state: LedgerState, command: Hold) -> Answered:
     task was claimed or cancelled in between and waits again. A recovery from a backup sends None, which needs no
     turn. If the task then runs or is in doubt, the answer is BUSY, but ``due_ms`` is noted all the same, in case
     the task waits again."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     check_number("hold_ms", command.hold_ms, 0, HOLD_MS_MAX)
     new_ms = command.due_ms if state.version >= STEERING_SINCE else 0
     check_number("due_ms", new_ms, 0, TIME_MS_MAX)
     turn = command.turn if state.version >= STEERING_SINCE else None
     check_number("turn", turn or 0, 0, state.index)
-    state.check_room("ids", command.ids)
+    check_room(state, "ids", command.ids)
     until_ms = state.begin_wait(command.hold_ms)
     fence = 0 if turn is None else turn or state.index
 

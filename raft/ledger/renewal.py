@@ -20,6 +20,7 @@ from oncekeeper.dedup.claims import Cancelled, Dead
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.raft.ledger.answers import Done
 from oncekeeper.raft.ledger.commands import Renew
+from oncekeeper.raft.ledger.id_checks import check_ids, check_room
 from oncekeeper.raft.ledger.state import LedgerState
 from oncekeeper.raft.ledger.transitions import move
 
@@ -30,9 +31,9 @@ renewal."""
 
 
 def renew(state: LedgerState, command: Renew) -> Done:
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     if state.version < RENEWS_WHEN_FULL_SINCE:
-        state.check_room("ids", command.ids)
+        check_room(state, "ids", command.ids)
     for part, count, value in _closed_long_ago(state, command.ids):
         move(state, part, count, value, msgspec.structs.replace(value, at_ms=state.now_ms))
     state.executed.renew(command.ids.keys, state.now_ms)

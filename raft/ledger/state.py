@@ -44,7 +44,7 @@ from oncekeeper.dedup.claims import (
 )
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.first_submits import FirstSubmits
-from oncekeeper.dedup.ids import KEY_BYTES, RANGE_ID_MAX, Ids
+from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.overruled import LateEffect, OverruledClaims
 from oncekeeper.dedup.pasts import Past
 from oncekeeper.dedup.runmap import RunMap
@@ -54,7 +54,6 @@ from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.claim_times import ClaimTimes
 from oncekeeper.raft.ledger.commands import Heartbeat
 from oncekeeper.raft.ledger.events import Event
-from oncekeeper.raft.ledger.input_checks import reject
 from oncekeeper.raft.ledger.limits import LimitTable
 from oncekeeper.raft.ledger.records import (
     Access,
@@ -460,31 +459,3 @@ class LedgerState:
             merged=self.count_by_state[MergedTask],
             spared=self.values.spared.total(),
         )
-
-    # --- checks of commands -----------------------------------------------------------------------------------
-
-    def check_ids(self, field: str, ids: Ids) -> int:
-        """Returns the number of ids. Raises BadInput if one is malformed or if there are too many."""
-        total = len(ids.keys)
-        for start, count in ids.runs:
-            if start < 1 or count < 1 or start + count - 1 > RANGE_ID_MAX:
-                reject(f"{field}.runs: ({start}, {count}) must lie within 1 .. {RANGE_ID_MAX}, count >= 1")
-            total += count
-        if ids.keys:
-            sizes = set(map(len, ids.keys))
-            if sizes != {KEY_BYTES}:
-                reject(f"{field}.keys: a key must have {KEY_BYTES} bytes, not {max(sizes - {KEY_BYTES})}")
-        if total > self.settings.command_ids_max:
-            reject(
-                f"{field}: {total} ids are too many: at most command_ids_max={self.settings.command_ids_max}"
-            )
-        return total
-
-    def check_room(self, field: str, ids: Ids) -> None:
-        """Raises BadInput if one more item for each range and key of ``ids`` would pass the setting
-        ``entries_max``. This is an estimate: a range may split into several items, so ``entries`` can still pass
-        that setting."""
-        entries = self.entries + len(ids.runs) + len(ids.keys)
-        if entries > self.settings.entries_max:
-            reject(f"{field}: the ledger would hold {entries} entries, more than entries_max="
-                   f"{self.settings.entries_max}: settle, rule or wait first")  # fmt: skip

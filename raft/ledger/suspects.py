@@ -71,6 +71,7 @@ from oncekeeper.dedup.suspects import Suspect
 from oncekeeper.raft.ledger.answers import Answered, Outcome, Span, put
 from oncekeeper.raft.ledger.commands import Fact, Rule, Testify, Testimony, Verdict
 from oncekeeper.raft.ledger.events import TESTIMONY, Freed, Resolved, Suspected, Testified
+from oncekeeper.raft.ledger.id_checks import check_ids
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.late_reports import hear_late, overrule
 from oncekeeper.raft.ledger.merges import merge_overtaken
@@ -146,7 +147,7 @@ def open_claims(state: LedgerState, session: int) -> list[tuple[Ids, OpenClaim]]
 def testify(state: LedgerState, command: Testify) -> Answered:
     check_name("node", command.node)
     check_number("incarnation", command.incarnation, 0, 2**63 - 1)
-    total = sum(state.check_ids("testimonies.ids", testimony.ids) for testimony in command.testimonies)
+    total = sum(check_ids(state, "testimonies.ids", testimony.ids) for testimony in command.testimonies)
     if total > state.settings.command_ids_max:
         reject(f"testimonies: {total} ids are too many: command_ids_max={state.settings.command_ids_max}")
     spans: list[Span] = []
@@ -235,7 +236,7 @@ def _failed(state: LedgerState, ids: Ids, suspect: Suspect, gave_up: bool) -> No
 
 
 def rule(state: LedgerState, command: Rule) -> Answered:
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     check_name("by", command.by)
     check_text("reason", command.reason)
     check_number("fence", command.fence, 0, 2**63 - 1)

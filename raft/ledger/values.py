@@ -78,6 +78,7 @@ from oncekeeper.raft.ledger.commands import (
 )
 from oncekeeper.raft.ledger.events import Deleted
 from oncekeeper.raft.ledger.fingerprints import bind, check_fingerprints
+from oncekeeper.raft.ledger.id_checks import check_ids
 from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_text, reject
 from oncekeeper.raft.ledger.merges import keep_fresh, merge_into, merge_into_newer
 from oncekeeper.raft.ledger.permit import Permit
@@ -126,7 +127,7 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
     """After a deploy: gives these tasks' permits the new rule, if both agree in ``per``, ``ordered``, ``unique``,
     and in whether they debounce. Running tasks keep the old one. With ``if_dead="run"``, an ordered dead letter
     loses its permit."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     rule = _checked(command.rule)
     for permit in list(state.values.of(command.ids)):
         if rule.is_like(permit.rule) and not permit.is_running:
@@ -140,7 +141,7 @@ def change_rule(state: LedgerState, command: ChangeRule) -> Done:
 def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
     """Removes these merged tasks from ``state.values.ended``. For each, the task log now says which task was its
     lead, or that lead has submitted no tasks, so that nobody needs to know it."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     state.values.ended.remove(command.ids)
     return Done()
 
@@ -151,7 +152,7 @@ def expire(state: LedgerState, command: Expire) -> Done:
     may know more than the sender. It does not cancel a task that was *rescheduled* (given a new due time) if that
     time, or the time of the reschedule itself, is ``before_ms`` or later. Nor does it cancel a lead if the lead, or
     a task that it stands for, has not expired."""
-    state.check_ids("ids", command.ids)
+    check_ids(state, "ids", command.ids)
     values = state.values
     fresh = {
         each.id for each in values.of(command.ids) if values.stands_for_newer(each.id, command.before_ms)
@@ -168,8 +169,8 @@ def note_lost_merges(state: LedgerState, command: NoteLostMerges) -> Done:
     """After a recovery from a backup, the ledger may not know into which lead a task was merged. This notes the
     possible leads, so that a task that waits for the merged one waits for each of them."""
     for each in command.merges:
-        state.check_ids("merges.ids", each.ids)
-        state.check_ids("merges.leads", each.leads)
+        check_ids(state, "merges.ids", each.ids)
+        check_ids(state, "merges.leads", each.leads)
     lost_leads = state.values.lost_leads
     for each in command.merges:
         lost_leads.add(each, state.now_ms)
@@ -209,7 +210,7 @@ def note_strays(state: LedgerState, command: NoteStrays) -> Done:
 
 
 def _check(state: LedgerState, command: Admit) -> None:
-    total = state.check_ids("ids", command.ids)
+    total = check_ids(state, "ids", command.ids)
     check_name("handler", command.handler)
     check_fingerprints(state, command.fingerprints, total)
     if command.queue and state.version >= IN_TURNS_SINCE:
