@@ -173,16 +173,17 @@ class LineUp:
             # has it made due.
             self._store_writer.hand_on(piece, due_ms)
         else:
-            if due_ms:
+            if due_ms and not permit.was_claimed:
                 # A debounced task takes its place in the lane (``sort_key``) by its due time, and not by the
                 # present time. Each newer task that replaces it moves the due time, but only up to ``debounce_max``
                 # after the first submit. By the present time, each replacement would begin at the end of the lane.
-                # With steady submits and busy workers, none would ever run.
+                # With steady submits and busy workers, none would ever run. After its first claim nothing replaces
+                # the task, so a further attempt queues like that of any other task.
                 piece.ready_ms = due_ms
                 # So that no task starves, the lane records for how long other tasks have overtaken it
                 # (``overtaking``), and in the end raises its urgency (``lift``). If the piece has no ``sort_key``,
-                # as after an attempt, both fields are left over from an earlier wait. Clear them, or they would
-                # count again with the new key.
+                # both fields are left over from an earlier wait. Clear them, or they would count again with the new
+                # key.
                 if piece.sort_key is None:
                     piece.lift = None
                     piece.overtaking = None

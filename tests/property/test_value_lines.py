@@ -305,6 +305,38 @@ def test_a_debounced_task_that_is_due_waits_for_the_later_ones_in_its_line_until
     assert (world.starts_of(7)[-1], len(world.starts_of(7)) == 1) == (ids[-1], runs_once)
 
 
+@pytest.mark.parametrize("concurrency", [0, 1])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        ValueRule("account", debounce_ms=200, debounce_max_ms=2_000),
+        ValueRule("account", 1, unique="waiting"),
+        ValueRule("account", 1),
+        ORDERED,
+    ],
+    ids=["debounce", "unique", "limit", "ordered"],
+)
+def test_a_retry_queues_behind_the_waiting_tasks_of_other_values(monkeypatch, rule, concurrency):
+    world = ValueWorld(1, {"app.sync": rule}, nodes=1, slots={"cpu": 1})
+    world.handlers["app.sync"] = msgspec.structs.replace(
+        world.handlers["app.sync"], length="long", retries=50, concurrency=concurrency
+    )
+    node = world.nodes["n1"]
+    node.feed(m.HandlersKnown(world.handlers, world.slots))
+    (failing,) = world.put("app.sync", [0])
+    monkeypatch.setattr(FakeNode, "_run", lambda _, __, task: Ended.RAISED if task == failing else Ended.DONE)
+    world.pass_time(100)
+    node.answer_all()
+    others = [task for value in range(1, 11) for task in world.put("app.sync", [value])]
+    for _ in range(15):
+        world.pass_time(1_000)
+        node.answer_all()
+        if node.works:
+            node.work_one()
+    started = [task for task, _ in world.started]
+    assert (started[0], sorted(started[1:11]), started[11]) == (failing, others, failing)
+
+
 @pytest.mark.nightly
 def test_many_values_wait_in_the_store_and_not_in_the_ledger(monkeypatch):
     never_fails(monkeypatch)

@@ -22,10 +22,10 @@ of the level. In that *strict* mode the highest level of all queues is next, and
 the same level share the workers. Going ahead does not count between queues.
 
 A task counts as ready since it came here (``push``), with two exceptions. A *debounced* one, which has waited in
-case a newer task replaces it, counts from the end of that wait, even in a retry. Under a limit, a first attempt
-counts from when it could first have run, because then the nodes compare their tasks with each other
-(raft/ledger/limit_queue.py). Any other retry comes with the placeholder AS_NEW as its key, so that it counts from
-``push`` under a limit, too.
+case a newer task replaces it, counts from the end of that wait, until its first claim. Under a limit, a first
+attempt counts from when it could first have run, because then the nodes compare their tasks with each other
+(raft/ledger/limit_queue.py). A retry comes with the placeholder AS_NEW as its key, so that it counts from ``push``
+under a limit, too.
 
 The tasks of each handler and level wait in a list of their own (``Stream``). If no task of a handler may be claimed
 now, the others go on. A task that higher levels keep passing is *lifted* to their level, so that it does not
