@@ -26,6 +26,9 @@ from oncekeeper.worker.messages import Ended, Report, Work
 
 STUCK_MS: Final = 250
 """After this time at the workers, tasks that have not ended may count as stuck (``Working.stuck``)."""
+_Stream = tuple[str, str, int]
+"""Names the Works that begin in the order in which they were handed over: their queue, their handler, and the lease
+of their remote worker (0: this node's own workers)."""
 
 
 class _Running(msgspec.Struct):
@@ -45,13 +48,14 @@ class _Running(msgspec.Struct):
     Work is *out* until this is 0, and is then forgotten."""
     is_overtaken: bool = False
     """Whether ``Working.stuck`` has found this Work out for STUCK_MS, although the same worker has reported on a
-    later Work of its handler. If it is still out at the next call, it is stuck."""
+    later Work of its handler and queue. If it is still out at the next call, it is stuck."""
 
     @property
-    def stream(self) -> tuple[str, int]:
-        """(its handler's name, the lease of its remote worker or 0 for this node's own workers). Only Works of the
-        same stream can overtake each other."""
-        return self.piece.batch.handler, 0 if self.piece.seat is None else self.piece.seat.lease
+    def stream(self) -> _Stream:
+        """Only Works of the same stream can overtake each other. Queues take turns at the workers, so a later Work
+        of another queue may well end first."""
+        batch = self.piece.batch
+        return batch.queue, batch.handler, 0 if self.piece.seat is None else self.piece.seat.lease
 
 
 class Working:
@@ -61,9 +65,9 @@ class Working:
         self._numbers = numbers  # gives out the number of each Work
         self._running: dict[int, _Running] = {}
         """The Works that are out, by their number, in the order in which they were handed over."""
-        self._fronts: dict[tuple[str, int], int] = {}
-        """For each handler and remote worker (``_Running.stream``): the number of the newest Work of which a report
-        has come. An older Work that is still out has been overtaken."""
+        self._fronts: dict[_Stream, int] = {}
+        """For each stream: the number of the newest Work of which a report has come. An older Work that is still
+        out has been overtaken."""
         self._reported_ms: dict[str, int] = {}
         """By the handler's name: when the last report on any of its Works came (monotonic clock). No entry: none
         has come."""
@@ -116,9 +120,9 @@ class Working:
         STUCK_MS is stuck if the last call already found it overtaken by a report on a later Work, or if no report
         on its handler's tasks has come for STUCK_MS.
 
-        Only a Work of the same remote worker counts as a later one; this node's own workers count as one worker.
-        Otherwise a single worker that is cut off would make the handler stuck for all others, until its lease has
-        lapsed.
+        Only a Work of the same handler, queue and remote worker counts as a later one; this node's own workers
+        count as one worker. If other workers counted, a single one that is cut off would make the handler stuck for
+        all, until its lease has lapsed.
         """
         oldest = next(iter(self._running), inf)
         self._fronts = {stream: number for stream, number in self._fronts.items() if number >= oldest}

@@ -335,9 +335,9 @@ def report(number: int, count: int) -> Report:
     return Report(number, (Part(0, count, Ended.DONE),), 1, 1, 1, 1)
 
 
-def hand_over(working: Working, now_ms: int, lease: int = 0) -> int:
+def hand_over(working: Working, now_ms: int, lease: int = 0, queue: str = "default") -> int:
     """Hands a task of app.work to the workers, and returns the number of its Work."""
-    one = piece("default", 1)
+    one = piece(queue, 1)
     one.state = SliceState.CLAIMING
     one.seat = Seat(lease, f"w/{lease}", "io", 1) if lease else None
     work = make_work(0, Mode.RUN, one, 1, 1, handler("app.work"))
@@ -366,6 +366,17 @@ def test_a_task_at_a_remote_worker_is_overtaken_only_by_tasks_of_that_worker(
     hand_over(working, now_ms=0, lease=1)
     for now_ms in (250, 500):
         working.reported(report(hand_over(working, now_ms, lease), 1), now_ms)
+        found = working.stuck(now_ms)
+    assert found == stuck
+    assert working.stuck(now_ms=750) == {"app.work"}, "nothing came back any more"
+
+
+@pytest.mark.parametrize(("queue", "stuck"), [("bulk", {"app.work"}), ("urgent", set())])
+def test_a_task_is_overtaken_only_by_tasks_of_its_queue(queue: str, stuck: set[str]) -> None:
+    working = Working(itertools.count(1))
+    hand_over(working, now_ms=0, queue="bulk")
+    for now_ms in (250, 500):
+        working.reported(report(hand_over(working, now_ms, queue=queue), 1), now_ms)
         found = working.stuck(now_ms)
     assert found == stuck
     assert working.stuck(now_ms=750) == {"app.work"}, "nothing came back any more"
