@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.log.delay_port import WaitsFor
-from oncekeeper.node.coordinator.base.slices import TaskSlice, gather_ids
+from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.dead_letters import tells_of_recent_death
 from oncekeeper.node.coordinator.state import CoordinatorState
 from oncekeeper.node.coordinator.waiting.delay_rules import expires_from_ms, far_retry_end_ms
@@ -64,10 +64,9 @@ def expiry_command(state: CoordinatorState, pieces: list[TaskSlice]) -> Expire |
     Unlike ``Cancel``, ``Expire`` lets the ledger spare a task into which a newer one was merged. The node uses it
     for all tasks, if the ledger's version has it, because this node cannot rule out a merge: its replica of the
     ledger may lag, and a deploy may have removed ``unique`` or ``debounce`` since the merge. An older ledger gets a
-    ``Cancel`` for all tasks of the pieces."""
-    if state.ledger.version < SUBMITS_SINCE:
-        return Cancel(gather_ids(pieces), EXPIRED)
+    ``Cancel``."""
     before_ms = state.wall_ms - expires_ms_of(state, pieces[0])
     overdue = [ids for piece in pieces for ids in _overdue(state, piece, before_ms)]
     runs = tuple(run for ids in overdue for run in ids.runs)
-    return Expire(Ids(runs, tuple(key for ids in overdue for key in ids.keys)), before_ms)
+    expired = Ids(runs, tuple(key for ids in overdue for key in ids.keys))
+    return Expire(expired, before_ms) if state.ledger.version >= SUBMITS_SINCE else Cancel(expired, EXPIRED)
