@@ -56,8 +56,9 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
 
     If the task still waits ``closed_retention_ms`` after this time, the ledger looks at it again. It keeps the
     state, and sets this field to the present, if ``fence`` is not 0 or the task has a *permit* (its turn under the
-    handler's option ``per``, such as a limit for each customer). Otherwise it forgets the state: the task counts as
-    new, and still runs (raft/ledger/retention.py)."""
+    handler's option ``per``, such as a limit for each customer). It also does so if the task was postponed to a
+    time that is not yet that long ago. Otherwise it forgets the state: the task counts as new, and still runs
+    (raft/ledger/retention.py)."""
     how: str
     """How the task came to wait:
 
@@ -70,6 +71,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
       or after a recovery from a backup.
     - "held": it was new, and a reschedule has blocked its claims for a moment (see ``due_ms``). ``how`` stays when
       that block ends, and has nothing to do with a holder. Rescheduling a waiting task leaves ``how`` as it is.
+      A new task also gets this state when a node reports that it was postponed (raft/ledger/expiry.py).
 
     Decisions depend on this field: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""

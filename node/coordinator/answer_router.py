@@ -68,6 +68,8 @@ class AnswerRouter:
                 self._admit_answered(admitting, answer)
         if ticket.declares:  # the proposal also sets or removes limits that the application declares
             self._gate.declared()
+        if ticket.notes_rows:
+            self._state.store_writer.noted()
 
     def _admit_answered(self, admitting: Admitting, answer: object) -> None:
         admitted = []

@@ -41,7 +41,16 @@ from oncekeeper.node.coordinator.waiting.admissions import Admitting
 from oncekeeper.node.coordinator.working import STUCK_MS
 from oncekeeper.raft.ledger.answers import Outcome
 from oncekeeper.raft.ledger.claims import AFTER_SINCE
-from oncekeeper.raft.ledger.commands import Admit, Cancel, Claim, Command, PutClass, Result, Settle
+from oncekeeper.raft.ledger.commands import (
+    Admit,
+    Cancel,
+    Claim,
+    Command,
+    PutClass,
+    PutOffExpiry,
+    Result,
+    Settle,
+)
 from oncekeeper.raft.ledger.limits import Scopes
 
 CLAIMS_MAX = 1_000
@@ -128,7 +137,7 @@ class Claimer:
         # ``permit_watch.changes``: permits that must get their handler's new rule after a deploy.
         if self._lanes.counts or self._closings or self._learned or self._state.permit_watch.changes:
             return True
-        if self._borrower.has_business:
+        if self._borrower.has_business or self._state.store_writer.to_note:
             return True
         # Lines may want permits. ``has_met_rules`` is False until this node has seen any use of ``per``.
         if self._state.lines.has_met_rules and self._state.admissions.has_business:
@@ -254,6 +263,7 @@ class Claimer:
             commands += *self._learned, *self._state.permit_watch.changes.take()
             commands += self._state.strays.notes.take()
             self._learned = []
+        commands += self._expiry_notes(ticket)
         if ticket.claims:
             self._next_claim_ms = self._state.now_ms + self._settings.next_claim_ms
         # Each proposal costs all nodes a write to the disk. So settlements alone wait until the proposal before
@@ -274,6 +284,18 @@ class Claimer:
             m.Propose(number, tuple(commands), tuple(each.pieces for each in ticket.claims))
         )
         return True
+
+    def _expiry_notes(self, ticket: Ticket) -> list[PutOffExpiry]:
+        """Returns the command that saves the new times of postponed tasks, from which their ``expires`` counts. It
+        is for the tasks that the ticket claims, and for those whose row in the store is about to lose its time."""
+        stored = self._state.store_writer.take_to_note()
+        claimed = [piece for claiming in ticket.claims for piece in claiming.pieces]
+        commands = self._state.expiry_notes.commands(stored + claimed, self._state.wall_ms)
+        if commands:
+            ticket.notes_rows = bool(stored)
+        elif stored:  # the ledger has got their times meanwhile, or their handler no longer has ``expires``
+            self._state.store_writer.noted()
+        return commands
 
     def _admit(self, admitting: Admitting) -> Admit:
         expires_ms = expires_ms_of(self._state, admitting.pieces[0])

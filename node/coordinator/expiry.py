@@ -8,7 +8,6 @@ one, which then runs for both. The *ledger*, the cluster's replicated record of 
 from __future__ import annotations
 
 from oncekeeper.dedup.ids import Ids, ids_of
-from oncekeeper.log.delay_port import WaitsFor
 from oncekeeper.node.coordinator.base.slices import TaskSlice
 from oncekeeper.node.coordinator.dead_letters import tells_of_recent_death
 from oncekeeper.node.coordinator.state import CoordinatorState
@@ -48,11 +47,11 @@ def _overdue(state: CoordinatorState, piece: TaskSlice, before_ms: int) -> list[
     the comment below describes. A task with neither a submit time nor a due time never expires."""
     parts = state.ledger.expires_from(piece.ids)
     overdue = [ids for ids, rescheduled_ms in parts if 0 < expires_from_ms(piece, rescheduled_ms) < before_ms]
-    if not piece.batch.due_ms or (piece.row is not None and piece.row.reason is WaitsFor.TIME):
+    if not piece.batch.due_ms:
         return overdue
     # If a task was submitted with a delay, and its retry is delayed by over a minute, its wait begins anew when
     # that retry is due. ``expires_from_ms`` reads this time from ``piece.row``, the task's row in the table of
-    # waiting tasks. But these tasks have no row with a time, so ask the ledger when their retry is due.
+    # waiting tasks. But a node may have died before it wrote that row, so ask the ledger, too.
     tasks = (each for ids in overdue for each in ids)
     rest = ids_of(each for each in tasks if far_retry_end_ms(state.ledger, each, state.wall_ms) < before_ms)
     return [rest] if rest else []

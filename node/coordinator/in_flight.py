@@ -135,6 +135,9 @@ class Ticket(msgspec.Struct):
     """How many of the commands set or remove a limit that the application's code declares. Only whether it is 0
     matters: the node claims no task under these limits until this proposal is answered, whatever the answers
     are."""
+    notes_rows: bool = False
+    """Whether the proposal tells the ledger times that only rows in the store of waiting tasks have. These rows are
+    overwritten only after the answer, whatever it is."""
 
     def pieces(self) -> Iterator[TaskSlice]:
         yield from (closing.piece for closings in self.settles for closing in closings)

@@ -43,6 +43,7 @@ from oncekeeper.node.coordinator.waiting.confirmations import Confirmations
 from oncekeeper.node.coordinator.waiting.delays import Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
+from oncekeeper.node.coordinator.waiting.expiry_notes import ExpiryNotes
 from oncekeeper.node.coordinator.waiting.former_turns import FormerTurns
 from oncekeeper.node.coordinator.waiting.forwarder import Forwarder
 from oncekeeper.node.coordinator.waiting.later_submits import LaterSubmits
@@ -139,7 +140,11 @@ class CoordinatorState:
         self.dependents = Dependents(ledger, self.partitions)
         """The tasks that wait for other tasks (``after``)."""
         due = DueQueue(DueSettings(), 0)  # orders stored tasks by due time; 0: the wall clock, not known yet
-        self.store_writer = StoreWriter(self.partitions, self.numbers, due, self.dependents, ledger)
+        self.expiry_notes = ExpiryNotes(ledger, self.lanes.info)
+        """Finds the times of postponed tasks that the ledger must learn, so that they do not expire early."""
+        self.store_writer = StoreWriter(
+            self.partitions, self.numbers, due, self.dependents, ledger, self.expiry_notes
+        )
         """Puts waiting tasks into the store."""
         self.look_ups = RowLookUps(self.partitions, self.numbers)
         """A person may *reschedule* a task. Its new due time is then in the store, and its message in the log stays
@@ -192,7 +197,7 @@ class CoordinatorState:
         of tasks that are not running get the new rule."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
-        self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
+        self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves, self.expiry_notes)
         """Moves the tasks of queues that this node does not serve to nodes that do."""
         self.offering = Offering(ledger, self.lanes, self.slot_finder)
         """Offers other nodes the ready tasks for which this node's workers have no room."""

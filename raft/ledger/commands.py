@@ -219,8 +219,16 @@ class Expire(msgspec.Struct, frozen=True, array_like=True, tag="EX"):
     ids: Ids
     before_ms: int
     """The proposer's wall clock minus ``expires``. A task has expired if it was submitted and due before this. The
-    ledger checks that only for a task that was rescheduled, or stands for others. For the rest it trusts the
+    ledger checks that only for a task that was postponed, or stands for others. For the rest it trusts the
     proposer."""
+
+
+class PutOffExpiry(msgspec.Struct, frozen=True, array_like=True, tag="PX"):
+    """Tells the ledger that tasks were postponed, so that ``expires`` counts from their new times. It changes
+    nothing about when they may start. Version 8."""
+
+    times: tuple[tuple[Ids, int], ...]
+    """Tasks, each group with the time at which it was due (wall clock)."""
 
 
 class DoubtRuns(msgspec.Struct, frozen=True, array_like=True, tag="DR"):
@@ -490,7 +498,7 @@ Command = (
     | Cancel | Revive | Hold | PutQueue | PutClass | PutLimit | PutSchedule | DeleteSchedule | PauseSchedule | Fire
     | Launched | PutAccess | Lapse | Extend | Renew | Close | Enlist | Keep | Admit | ForgetLeads
     | KeepKeys | Abandon | ChangeRule | Expire | NoteLostMerges | NoteStrays | Dismiss
-    | Declare | MoveSchedule | DoubtRuns | TrustRuns
+    | Declare | MoveSchedule | DoubtRuns | TrustRuns | PutOffExpiry
 )  # fmt: skip
 """When you add a command here, add its version in raft/ledger/versions.py."""
 

@@ -45,6 +45,7 @@ from oncekeeper.raft.ledger.code_versions import declare
 from oncekeeper.raft.ledger.codec import CodecError, decode_proposal, open_snapshot
 from oncekeeper.raft.ledger.commands import Proposal
 from oncekeeper.raft.ledger.events import Effects, ValuesFreed
+from oncekeeper.raft.ledger.expiry import put_off_expiry
 from oncekeeper.raft.ledger.input_checks import BadInput
 from oncekeeper.raft.ledger.invariants import check_invariants
 from oncekeeper.raft.ledger.key_keeping import keep_keys
@@ -101,6 +102,7 @@ _RULES: Final[Mapping[type, Callable[[LedgerState, Any], Answer]]] = {
     c.ChangeRule: change_rule,
     c.NoteStrays: note_strays,
     c.Expire: expire,
+    c.PutOffExpiry: put_off_expiry,
     c.NoteLostMerges: note_lost_merges,
     c.Settle: ledger_claims.settle,
     c.Extend: ledger_claims.extend,

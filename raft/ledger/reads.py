@@ -376,8 +376,8 @@ class LedgerReads:
 
     def expires_from(self, ids: Ids) -> Iterator[tuple[Ids, int]]:
         """A task is cancelled if it waits for longer than its handler's ``expires`` after it was due. For a
-        rescheduled task, only the ledger knows when that was. Yields groups of the ids, each with that time (wall
-        clock); 0: not rescheduled. Unlike ``rescheduled_to_ms``, the time stays after a claim, because retries
+        postponed task, the ledger keeps when that was. Yields groups of the ids, each with that time (wall
+        clock); 0: it has none. Unlike ``rescheduled_to_ms``, the time stays after a claim, because retries
         expire, too."""
         for part, _, from_ms in cut(ids, self._state.steering.expires_from.spans(ids)):
             yield part, from_ms or 0

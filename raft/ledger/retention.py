@@ -4,8 +4,10 @@ A *key* is an id of 16 bytes: a hash, as of an idempotency key, or random. All o
 counts as new again. Executed ids that are numbers are never forgotten. The retention is the setting
 ``keyed_retention_ms`` for executed keys, and ``closed_retention_ms`` for failed tasks. The latter also applies to a
 waiting task that has a state although it was never *claimed* (allowed to run), as after a change of its due time.
-Forgetting that state does not lose the task: it stays in the task log, and still runs. While other tasks wait for
-an ended task, or its message is unread, the leader keeps restarting its retention (raft/ledger/renewal.py).
+Forgetting that state does not lose the task: it stays in the task log, and still runs. If such a task was
+postponed, its state stays for at least the retention after the new time, because its expiry counts from that. While
+other tasks wait for an ended task, or its message is unread, the leader keeps restarting its retention
+(raft/ledger/renewal.py).
 
 The *ledger* is the replicated record of tasks, and *ledger time* is its clock, which the command ``Advance`` moves.
 Two kinds of tasks stay even when their retention is over. The first kind was claimed before and waits again,
@@ -23,7 +25,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Cancelled, Waiting
+from oncekeeper.dedup.claims import Cancelled, Waiting, cut
 from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger.key_keeping import shrink
 from oncekeeper.raft.ledger.late_reports import retire_late
@@ -79,16 +81,24 @@ def _retire_lost_leads(state: LedgerState) -> None:
 
 def _retire_waiting(state: LedgerState, step: int) -> None:
     """Goes through the waiting tasks whose retention, counted from their ``due_ms`` (ledger time), ended before
-    this step. A task gets a new retention if it has a permit, or (from version 6 on) if it has been claimed. The
-    others, such as a task that was only rescheduled, are forgotten, and so count as new tasks again."""
+    this step. A task gets a new retention if it has a permit, or (from version 6 on) if it has been claimed. So
+    does one whose expiry counts from a time that is less than a retention ago; only version 8 and later have such
+    times. The others are forgotten, and so count as new tasks again."""
+    kept_from_ms = state.wall_ms - state.settings.closed_retention_ms
     for expired in state.retiring.numbers():
         if expired >= step:
             return
         for part, count, value in list(state.under(state.retiring, expired)):
             if value.fence and state.version >= RETRIES_KEPT_SINCE:
                 move(state, part, count, value, replace(value, due_ms=state.now_ms))
-            else:
-                _forget(state, part, value)
+                continue
+            for some, number, from_ms in list(cut(part, state.steering.expires_from.spans(part))):
+                if from_ms is not None and from_ms >= kept_from_ms:
+                    # ``at_ms`` moves, too. Otherwise the wait would look like a long delay that has just ended, and
+                    # the expiry would count from now.
+                    move(state, some, number, value, replace(value, due_ms=state.now_ms, at_ms=state.now_ms))
+                else:
+                    _forget(state, some, value)
 
 
 def _retire_failed(state: LedgerState, step: int, entries_max: int) -> None:

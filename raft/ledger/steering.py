@@ -23,7 +23,7 @@ task (``turns``).
 A task is cancelled if it waits for longer than its handler's option ``expires``, counted from when it was due.
 After a reschedule the task log cannot say when that was: the message has the old time, and the new one is
 overwritten if the task then waits for something else, such as a paused queue. So the ledger keeps the start of that
-count, too (``expires_from``).
+count, too (``expires_from``). Nodes add such times if the ledger lacks them (raft/ledger/expiry.py).
 
 The cancel of a workflow's run must not interrupt the tasks that it has started, and must not let them be tried
 again. So the ledger notes that their present attempt is the last (``last_attempts``). It also does so for those *in
@@ -108,8 +108,8 @@ class Steering:
         its turn is removed, or replaced by ``_ONLY_STORED`` (see there). That stays if the task waits again before
         its time in ``due_times``."""
         self.expires_from = _map_of(row.expires_from)
-        """For tasks that were rescheduled with success: the time from which their handler's ``expires`` counts
-        (wall clock). That is the new due time, or the time of the reschedule if that is later. Unlike
+        """For postponed tasks: the time from which their handler's ``expires`` counts (wall clock). A successful
+        reschedule sets the new due time, or the present if that is later. ``PutOffExpiry`` may raise it. Unlike
         ``due_times``, it stays after a claim and for a task that has failed for good, because retries expire, too.
         A cancel removes it, because a cancelled task that is retried waits for its original time."""
 

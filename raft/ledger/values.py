@@ -149,9 +149,9 @@ def forget_leads(state: LedgerState, command: ForgetLeads) -> Done:
 def expire(state: LedgerState, command: Expire) -> Done:
     """Cancels those of ``command.ids`` that still wait. The sender has found them expired: they were submitted and
     due before ``command.before_ms`` (wall clock). The ledger trusts that, except for two kinds of tasks of which it
-    may know more than the sender. It does not cancel a task that was *rescheduled* (given a new due time) if that
-    time, or the time of the reschedule itself, is ``before_ms`` or later. Nor does it cancel a lead if the lead, or
-    a task that it stands for, has not expired."""
+    may know more than the sender. It does not cancel a postponed task if the time that it keeps for it
+    (``steering.expires_from``) is ``before_ms`` or later. Nor does it cancel a lead if the lead, or a task that it
+    stands for, has not expired."""
     check_ids(state, "ids", command.ids)
     values = state.values
     fresh = {

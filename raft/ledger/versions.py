@@ -71,6 +71,7 @@ from oncekeeper.raft.ledger.commands import (
     Proposal,
     PutAccess,
     PutLimit,
+    PutOffExpiry,
     RaiseVersion,
     Renew,
     Settle,
@@ -130,7 +131,7 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    A person's retry that arrives late does not even undo a cancel within the same step of the ledger's clock, which
    version 7 could not tell from an earlier one (raft/ledger/steering.py).
    A rescheduled task does not start before its new time, even if the task log gets a copy with the old one.
-   A rescheduled task expires by its new time, which the ledger keeps for that.
+   A postponed task expires by its new time, which the ledger keeps for that (raft/ledger/expiry.py).
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    It remembers the queues that each handler has had. A keyed task's id depends on its queue, so nodes need these to
    recognise an idempotency key that was used before the handler moved (raft/ledger/handler_queues.py).
@@ -166,6 +167,7 @@ NEW_COMMANDS: Final[Mapping[type, int]] = {
     Abandon: 7,
     ChangeRule: 7,
     Expire: 8,
+    PutOffExpiry: 8,
     NoteLostMerges: 8,
     NoteStrays: 8,
     Dismiss: 8,

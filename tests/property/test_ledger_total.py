@@ -129,6 +129,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(Renew, ids),
     st.builds(ForgetLeads, ids),
     st.builds(words.Expire, ids, numbers),
+    st.builds(words.PutOffExpiry, st.lists(st.tuples(ids, numbers), max_size=2).map(tuple)),
     st.builds(words.NoteLostMerges, st.tuples(st.builds(LostMerge, keys, ids, ids))),
     st.builds(words.NoteStrays, texts, numbers, st.lists(st.tuples(texts, texts), max_size=2).map(tuple)),
     st.builds(words.DoubtRuns, numbers),

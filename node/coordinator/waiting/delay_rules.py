@@ -88,14 +88,15 @@ def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:
     """Returns the time (wall clock) from which these tasks' wait counts towards ``expires``, the longest wait
     before a task is cancelled. That is the submit or the due time, whichever is later; 0 if neither is known.
 
-    ``rescheduled_ms``: the due time that the ledger has kept from a reschedule, or the time of that reschedule if
-    it is later; 0: none. It counts only if it is later than that of the message. The ledger may have missed a
-    further reschedule, and must not cancel early.
+    ``rescheduled_ms``: the time that the ledger has kept because the tasks were postponed, as by a reschedule;
+    0: none. It counts only if it is later than that of the message. The ledger may have missed a further
+    reschedule, and must not cancel early.
 
     If the message has a due time, a later time in the row counts, too, because the ledger does not know of every
     reschedule: one may have been cut short, or be older than the ledger's memory. A row does not say why it has its
     time, so a long wait for a retry, debounce or limit also restarts the count for such a task. A row that waits
-    for something else, such as a paused queue, has no time (see ``far_retry_end_ms``).
+    for something else, such as a paused queue, has no time. The ledger gets the time before the row loses it
+    (node/coordinator/waiting/expiry_notes.py).
     """
     batch = piece.batch
     due_ms = max(rescheduled_ms, batch.due_ms)

@@ -18,6 +18,7 @@ Here a *ticket* is the number by which the store's answer names its request.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 
 from attrs import define, field
@@ -43,10 +44,13 @@ from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
 from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue
+from oncekeeper.node.coordinator.waiting.expiry_notes import ExpiryNotes
 from oncekeeper.raft.ledger.answers import Outcome
 
 DEFER_ROWS_MAX = 512
 """The most new rows in one write to the store. They are made on the event loop, where Raft waits meanwhile."""
+NOTED_ROWS_MAX = 512
+"""The most rows whose times one proposal tells the ledger before they are moved. All nodes must apply it."""
 MOVE_STEP_MS = 100
 """A row that is moved to a real time gets that time rounded up to a multiple of this. So many rows get the same
 time, and the store can move them together."""
@@ -71,6 +75,9 @@ class StoreWriter:
     _ledger: m.LedgerReads
     """This node's replica of the ledger, which may lag. It shows whether a task that has just got a row has
     ended."""
+    _expiry_notes: ExpiryNotes
+    """Knows whether only its row says that a task was postponed. The task's ``expires`` counts from that time, so
+    the ledger must *note* it before the row is overwritten."""
 
     tasks: int = field(default=0, init=False)
     """How many tasks are in ``to_defer``, ``_deferring`` and ``unconfirmed``: they get a new row, and the position
@@ -85,6 +92,11 @@ class StoreWriter:
     """The pieces that shall get a row, and whose write has not begun."""
     to_move: list[_Write] = field(factory=list, init=False)
     """The pieces whose row gets another ``due_ms`` with the next write."""
+    to_note: list[_Write] = field(factory=list, init=False)
+    """The pieces whose row may be moved only when the ledger has noted its time, and for which nobody has asked it
+    yet."""
+    _noting: list[_Write] = field(factory=list, init=False)
+    """The pieces whose notes the ledger has not answered yet. They have left ``to_note``."""
     _deferring: dict[int, list[_Write]] = field(factory=dict, init=False)
     """The pieces whose new rows are being written, by ticket. They have left ``to_defer``."""
     _moving: dict[int, list[_Write]] = field(factory=dict, init=False)
@@ -99,6 +111,7 @@ class StoreWriter:
         self.tasks -= sum(piece.count for piece, _ in self.to_defer) - sum(piece.count for piece, _ in writes)
         self.to_defer = writes
         self.to_move = [write for write in self.to_move if self._partitions.is_ours(write[0])]
+        self.to_note = [write for write in self.to_note if self._partitions.is_ours(write[0])]
 
     # --- handing on -------------------------------------------------------------------------------------------
 
@@ -159,8 +172,27 @@ class StoreWriter:
             for offset, count in piece.places():
                 self._due_queue.release(piece.row, offset, count)
             self._note_dependents([(piece, due_ms)])
+        elif self._expiry_notes.only_in_row_ms(piece):
+            self.to_note += [(part, due_ms) for part in piece.unjoined()]
         else:
             self._move(piece, due_ms)
+
+    # --- times that the ledger must note first ----------------------------------------------------------------
+
+    def take_to_note(self) -> list[TaskSlice]:
+        """Returns the pieces whose times the next proposal shall tell the ledger. If there are any, call ``noted``
+        when it has answered. Until then this returns no further ones."""
+        if self._noting:
+            return []
+        self._noting = self.to_note[:NOTED_ROWS_MAX]
+        self.to_note = self.to_note[NOTED_ROWS_MAX:]
+        return [piece for piece, _ in self._noting]
+
+    def noted(self) -> None:
+        """Lets the rows be moved. That holds even if the ledger has refused their notes because it is full: the
+        tasks must not stay in memory without end."""
+        self.to_move += [write for write in self._noting if self._partitions.is_ours(write[0])]
+        self._noting = []
 
     # --- the store's requests and answers ---------------------------------------------------------------------
 
@@ -278,17 +310,20 @@ class StoreWriter:
 
     @property
     def is_writing(self) -> bool:
-        return bool(self.to_defer or self.to_move or self._deferring or self._moving)
+        is_noting = self.to_note or self._noting
+        return bool(self.to_defer or self.to_move or self._deferring or self._moving or is_noting)
+
+    def _unfinished(self) -> Iterator[_Write]:
+        waiting = (self.to_defer, self.to_move, self.to_note, self._noting)
+        return itertools.chain(*waiting, *self._deferring.values(), *self._moving.values())
 
     def pieces(self) -> list[TaskSlice]:
         """Returns the pieces whose rows are being written or moved, or wait for such a write."""
-        writes = (self.to_defer, self.to_move, *self._deferring.values(), *self._moving.values())
-        return [piece for some in writes for piece, _ in some]
+        return [piece for piece, _ in self._unfinished()]
 
     def untimed_pieces(self) -> set[TaskSlice]:
         """Returns those of ``pieces`` that will wait for something other than a time."""
-        writes = (self.to_defer, self.to_move, *self._deferring.values(), *self._moving.values())
-        return {piece for some in writes for piece, due_ms in some if waits_for(due_ms) is not WaitsFor.TIME}
+        return {piece for piece, due_ms in self._unfinished() if waits_for(due_ms) is not WaitsFor.TIME}
 
 
 def _way(batch: TaskBatch) -> str:

@@ -46,6 +46,12 @@ def send_next_hour_in_order(user: int) -> None:
         raise Retry(after="1h")
 
 
+@app.task(expires="10m", retries=2)
+def send_next_hour_and_again() -> None:
+    if current_task().attempt < 3:
+        raise Retry(after="1h" if current_task().attempt == 1 else "50s")
+
+
 @app.task(queue="other")
 def prepare() -> None: ...
 
@@ -151,6 +157,27 @@ def test_in_a_paused_queue_a_delayed_task_expires_by_the_end_of_its_long_retry_d
 ) -> None:
     handle = task.options(delay="1m", when_due=when_due).submit(1)
     cluster.advance("60m")
+    pause_for(cluster, pause)
+    assert handle.status() == status
+
+
+@pytest.mark.parametrize(("pause", "status"), [("10m", "executed"), ("10m45s", "cancelled")])
+def test_the_end_of_a_long_retry_delay_counts_for_further_attempts(
+    cluster: InMemoryCluster, pause: str, status: str
+) -> None:
+    handle = send_next_hour_and_again.options(delay="1m").submit()
+    cluster.advance("60m")
+    pause_for(cluster, pause)
+    assert handle.status() == status
+
+
+@pytest.mark.parametrize(("new", "until_due"), [("40d", 40 * 24 * 60), ("50395m", 50_395)])
+@pytest.mark.parametrize(("pause", "status"), [("10m", "executed"), ("12m", "cancelled")])
+def test_its_new_time_counts_beyond_the_35_days_for_which_the_ledger_remembers_a_reschedule(
+    cluster: InMemoryCluster, new: str, until_due: int, pause: str, status: str
+) -> None:
+    handle = moved(cluster, send, "1h", new)
+    cluster.advance(f"{until_due - 1}m")
     pause_for(cluster, pause)
     assert handle.status() == status
 

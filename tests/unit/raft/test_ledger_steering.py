@@ -10,6 +10,7 @@ from oncekeeper.dedup.ids import Ids, ids_of
 from oncekeeper.raft.ledger import commands as c
 from oncekeeper.raft.ledger.answers import Outcome, Span
 from oncekeeper.raft.ledger.limits import ANY_REVISION
+from oncekeeper.raft.ledger.settings import LedgerSettings
 from tests.support.ledger_driver import Driver
 from tests.support.scheduled import World
 from tests.support.searches import tries
@@ -193,6 +194,31 @@ def test_a_closed_letter_is_reopened_once_for_each_failure():
     assert driver.outcomes(reopen) == [(1, Outcome.CANCELLED)]
     driver.do(c.Close(ONE, "its run"))
     assert driver.outcomes(reopen) == [(1, Outcome.CANCELLED)]
+
+
+def test_an_expiry_is_only_put_off_and_only_for_tasks_that_have_not_ended():
+    driver, session, fence = running()
+    driver.settle(session, driver.claim(session, ids_of([2])), ids_of([2]), c.Result.DONE)
+    driver.do(c.Cancel(ids_of([3])))
+    tasks = ids_of([1, 2, 3, 4, 5, 2**40])
+    driver.do(c.PutOffExpiry(((ids_of([5]), 900), (tasks, 700), (tasks, 500))))
+    driver.ledger.restore(driver.ledger.snapshot())
+    driver.ledger.check_invariants()
+    assert [driver.ledger.expires_from_ms(each) for each in tasks] == [700, 0, 0, 700, 900, 0]
+    driver.settle(session, fence, ONE, c.Result.DONE)
+    assert driver.outcomes(c.Claim(session, ids_of([4]))) == [(1, Outcome.GRANTED)]
+
+
+def test_a_postponed_task_is_forgotten_only_a_retention_after_its_new_time():
+    driver = Driver(LedgerSettings(closed_retention_ms=600_000, advance_ms_max=60_000))
+    driver.raise_version(8)
+    driver.allocate()
+    driver.do(c.PutOffExpiry(((ONE, 300_000),)))
+    states = []
+    for minute in range(1, 26):
+        driver.apply(c.Advance("n1", 60_000), wall_ms=minute * 60_000)
+        states.append(driver.ledger.describe(1).state)
+    assert (set(states[:15]), states[-1], driver.ledger.expires_from_ms(1)) == ({"waiting"}, "new", 0)
 
 
 def test_a_node_that_has_missed_a_reschedule_cannot_expire_the_task():

@@ -12,6 +12,7 @@ from oncekeeper.node.coordinator.base.store_requests import EnqueueDue, FetchDue
 from oncekeeper.node.coordinator.waiting.delays import RELOAD_MS, RELOAD_ROWS, Delays
 from oncekeeper.node.coordinator.waiting.dependents import Dependents
 from oncekeeper.node.coordinator.waiting.due_queue import DueQueue, DueSettings
+from oncekeeper.node.coordinator.waiting.expiry_notes import ExpiryNotes
 from oncekeeper.node.coordinator.waiting.resumed import is_scan
 from oncekeeper.node.coordinator.waiting.row_look_ups import RowLookUps
 from oncekeeper.node.coordinator.waiting.store_writer import StoreWriter
@@ -29,7 +30,7 @@ def new_delays() -> Delays:
     dues = DueQueue(DueSettings(), WALL_MS)
     numbers = itertools.count(1)
     dependents = Dependents(ledger, partitions)
-    writer = StoreWriter(partitions, numbers, dues, dependents, ledger)
+    writer = StoreWriter(partitions, numbers, dues, dependents, ledger, ExpiryNotes(ledger, lambda _: None))
     delays = Delays(partitions, dues, dependents, writer, RowLookUps(partitions, numbers))
     delays.assign()
     return delays
