@@ -76,6 +76,10 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag="w", gc=False):
     Decisions depend on this field: for example whether a settlement is a repeat, and whether the task may still be
     merged into another (``MergedTask``)."""
     at_ms: int  # since when it waits
+    due_wall_ms: int = 0
+    """When the delay before this attempt ends by the wall clock. Ledger time moves in steps, so it may reach
+    ``due_ms`` a little too soon, and then this time decides. 0: there is no delay, a reschedule has ended it, or
+    the time is unknown, as before version 8 of the ledger's rules."""
 
 
 class Dead(msgspec.Struct, frozen=True, array_like=True, tag="d", gc=False):

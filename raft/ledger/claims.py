@@ -64,6 +64,7 @@ from oncekeeper.raft.ledger.late_reports import hear_late
 from oncekeeper.raft.ledger.leases import LEASES_SINCE
 from oncekeeper.raft.ledger.limit_queue import TICKET_MS, LimitTicket, Waiter
 from oncekeeper.raft.ledger.limits import ANY_REVISION, NO_LIMIT, START_WITHIN_MS_MAX
+from oncekeeper.raft.ledger.retry_delays import delay_left_ms, waiting_after
 from oncekeeper.raft.ledger.state import LedgerCorrupt, LedgerState, TaskValue
 from oncekeeper.raft.ledger.suspects import HolderReport, standing, take_report
 from oncekeeper.raft.ledger.transitions import execute, move, remember
@@ -265,13 +266,14 @@ def _claim_ids(state: LedgerState, command: Claim, ids: Ids, budget: _Budget, sp
             continue
         outcome, shown, detail = _claimable(state, command, value)
         if outcome is Outcome.GRANTED and isinstance(value, Waiting):
-            # A person may have rescheduled the task. That time is by the wall clock, unlike the ``due_ms`` that
-            # ``_claimable`` has checked, which is by the ledger's own clock. A recovery from a backup (only that
-            # names ANY_REVISION) ignores the new time, because it claims tasks only to put them in doubt or to end
-            # them. ``wall_ms`` 0 turns the test off.
+            # ``_claimable`` has checked ``due_ms``, which is by the ledger's own clock. By the wall clock, the
+            # delay of a retry may last a little longer, and a person may have rescheduled the task. A recovery from
+            # a backup (only that names ANY_REVISION) ignores both, because it claims tasks only to put them in
+            # doubt or to end them. ``wall_ms`` 0 turns the tests off.
             wall_ms = 0 if command.revision == ANY_REVISION else state.wall_ms
-            for some, number, early_ms in state.steering.early(part, count, wall_ms):
-                if early_ms:
+            left_ms = delay_left_ms(state, value, wall_ms)
+            for some, number, postponed_ms in state.steering.early(part, count, wall_ms):
+                if early_ms := max(left_ms, postponed_ms):
                     put(spans, number, Outcome.EARLY, 0, early_ms)
                 else:
                     _grant(state, command, budget, (some, number), value, spans)
@@ -392,7 +394,7 @@ def _close(state: LedgerState, settlement: Settlement, ids: Ids, count: int, cla
         move(state, ids, count, claim, Dead(claim.fence, claim.attempt, now))
         return
     if result is Result.RETRY:
-        waiting = Waiting(claim.fence, claim.attempt + 1, now + settlement.delay_ms, "retry", now)
+        waiting = waiting_after(state, claim.fence, claim.attempt + 1, settlement.delay_ms, "retry")
     else:
         waiting = Waiting(claim.fence, claim.attempt, now, "released", now)
         # RELEASED tasks have not started, so they must not count as starts for any rate.

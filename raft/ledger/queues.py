@@ -313,7 +313,10 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         else:
             due_ms = max(value.due_ms, until_ms) if command.hold_ms else min(value.due_ms, until_ms)
             if due_ms != value.due_ms:
-                move(state, part, count, value, msgspec.structs.replace(value, due_ms=due_ms))
+                # The end of a hold also ends a retry's delay by the wall clock.
+                due_wall_ms = value.due_wall_ms if command.hold_ms else 0
+                moved = msgspec.structs.replace(value, due_ms=due_ms, due_wall_ms=due_wall_ms)
+                move(state, part, count, value, moved)
                 if not command.hold_ms:
                     state.events.append(Freed(part))
             if new_ms:

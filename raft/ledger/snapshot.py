@@ -31,7 +31,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from oncekeeper.dedup.byte_reader import ByteReader
-from oncekeeper.dedup.claims import IdIndex, OpenClaim
+from oncekeeper.dedup.claims import IdIndex, OpenClaim, Waiting
 from oncekeeper.dedup.executed import ExecutedSet
 from oncekeeper.dedup.failed import FailedMap
 from oncekeeper.dedup.first_submits import FirstSubmits
@@ -42,6 +42,7 @@ from oncekeeper.dedup.views import in_pieces
 from oncekeeper.raft.ledger.absences import GRACES_SINCE
 from oncekeeper.raft.ledger.codec import CodecError, seal_pieces
 from oncekeeper.raft.ledger.records import Session, WorkerLease
+from oncekeeper.raft.ledger.retry_delays import WHOLE_DELAYS_SINCE
 from oncekeeper.raft.ledger.snapshot_row import FIELD_COUNTS, SnapshotRow
 from oncekeeper.raft.ledger.state import FAILED_APART_SINCE, LedgerState, TaskValue
 from oncekeeper.raft.ledger.steering import Steering
@@ -115,7 +116,7 @@ class FrozenState:
             "keyed": _array(
                 (ids.keys, values.setdefault(value, len(values))) for ids, value in batches((), keys)
             ),
-            "values": _array(values if self._version >= GRACES_SINCE else map(_without_grace, values)),
+            "values": _array(_in_version(value, self._version) for value in values),
             "pasts": _array(self._pasts.items()),
             "lost_fences": _array(self._lost_fences.items()),
             "firsts": [_encoder.encode(self._firsts)],
@@ -188,10 +189,15 @@ def freeze(state: LedgerState) -> FrozenState:
     return FrozenState(state, {name: [_encoder.encode(field)] for name, field in row.items()})
 
 
-def _without_grace(value: TaskValue) -> object:
-    """Returns a state as versions before 7 store it: a running task (``OpenClaim``, with the tag "o") lacks
-    ``grace_ms``, the time for which it may run on after its node's or remote worker's registration has expired."""
-    return ("o", value.fence, value.session, value.attempt) if isinstance(value, OpenClaim) else value
+def _in_version(value: TaskValue, version: int) -> object:
+    """Returns a state as this version stores it. Before 7, a running task (``OpenClaim``, with the tag "o") lacks
+    ``grace_ms``, the time for which it may run on after its node's or remote worker's registration has expired.
+    Before 8, a waiting task (tag "w") lacks ``due_wall_ms``, the end of its delay by the wall clock."""
+    if version < GRACES_SINCE and isinstance(value, OpenClaim):
+        return "o", value.fence, value.session, value.attempt
+    if version < WHOLE_DELAYS_SINCE and isinstance(value, Waiting):
+        return "w", value.fence, value.attempt, value.due_ms, value.how, value.at_ms
+    return value
 
 
 def _array(items: Iterable[object]) -> list[bytes]:

@@ -64,7 +64,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, OpenClaim, Waiting, merged
+from oncekeeper.dedup.claims import Cancelled, Dead, MergedTask, OpenClaim, merged
 from oncekeeper.dedup.ids import Ids
 from oncekeeper.dedup.pasts import PASTS_SINCE
 from oncekeeper.dedup.suspects import Suspect
@@ -76,6 +76,7 @@ from oncekeeper.raft.ledger.input_checks import check_name, check_number, check_
 from oncekeeper.raft.ledger.late_reports import hear_late, overrule
 from oncekeeper.raft.ledger.merges import merge_overtaken
 from oncekeeper.raft.ledger.records import Session, WorkerLease
+from oncekeeper.raft.ledger.retry_delays import waiting_after
 from oncekeeper.raft.ledger.state import LedgerState, TaskValue
 from oncekeeper.raft.ledger.transitions import amend, execute, move, remember
 
@@ -217,8 +218,7 @@ def take_report(
     if report.fact is not Fact.NEVER_STARTED:
         attempt += 1
         _failed(state, ids, suspect, gave_up=report.fact is Fact.GAVE_UP)
-    due_ms = state.now_ms + report.delay_ms
-    move(state, ids, count, suspect, Waiting(suspect.fence, attempt, due_ms, TESTIMONY, state.now_ms))
+    move(state, ids, count, suspect, waiting_after(state, suspect.fence, attempt, report.delay_ms, TESTIMONY))
     _free(state, ids)
     return True
 
@@ -267,8 +267,8 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
     if command.verdict is Verdict.EXECUTED:
         execute(state, ids, count, suspect)
     elif command.verdict is Verdict.NOT_EXECUTED:
-        now = state.now_ms
-        due_ms = state.begin_wait(command.delay_ms) if state.version >= PASTS_SINCE else now
+        delay_ms = command.delay_ms if state.version >= PASTS_SINCE else 0
+        state.begin_wait(delay_ms)
         if command.gave_up or command.failed:
             _failed(state, ids, suspect, command.gave_up)
         else:
@@ -280,5 +280,11 @@ def _rule_suspect(state: LedgerState, command: Rule, ids: Ids, count: int, suspe
         overrule(state, ids, suspect, command.may_repeat)
         # The attempt's number grows even without a failure, because it counts the times that the task may have
         # started.
-        move(state, ids, count, suspect, Waiting(suspect.fence, suspect.attempt + 1, due_ms, "ruled", now))
+        move(
+            state,
+            ids,
+            count,
+            suspect,
+            waiting_after(state, suspect.fence, suspect.attempt + 1, delay_ms, "ruled"),
+        )
         _free(state, ids)

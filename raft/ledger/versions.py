@@ -132,6 +132,7 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
    version 7 could not tell from an earlier one (raft/ledger/steering.py).
    A rescheduled task does not start before its new time, even if the task log gets a copy with the old one.
    A postponed task expires by its new time, which the ledger keeps for that (raft/ledger/expiry.py).
+   The steps of the ledger's clock do not cut the delay of a retry short (raft/ledger/retry_delays.py).
    The ledger knows which of the application's versions is the newer (raft/ledger/code_versions.py).
    It remembers the queues that each handler has had. A keyed task's id depends on its queue, so nodes need these to
    recognise an idempotency key that was used before the handler moved (raft/ledger/handler_queues.py).

@@ -128,6 +128,23 @@ def test_a_task_that_failed_on_another_node_waits_its_whole_delay(again_ms):
     assert [task for task in tasks if not 0 <= task.starts[1][0] - task.retry_ms < 600] == []
 
 
+@pytest.mark.parametrize("again_ms", [2000, 70_000])
+@pytest.mark.parametrize("lost_ms", [400, 525, 650])
+def test_a_retry_that_another_node_takes_over_waits_its_whole_delay(again_ms, lost_ms):
+    """The ledger's clock moves in steps, and each task fails at another moment of a step."""
+    world = cluster(10)
+    tasks = [world.tasks[each] for each in world.put("work", [*range(100, 350, 25)], fails=1)]
+    for task in tasks:
+        task.again_ms = again_ms
+    world.nodes["n00"].commit = lambda: None
+    world.run(lost_ms)
+    world.lose("n00")
+    world.add("n01", 10)
+    world.run(again_ms + 4000)
+    assert [[node for _, node in task.starts] for task in tasks] == [["n00", "n01"]] * 10
+    assert [task for task in tasks if not 0 <= task.starts[1][0] - task.retry_ms < 600] == []
+
+
 def test_an_urgent_task_gets_the_next_free_slot_of_a_node_that_has_its_own_backlog():
     world = cluster(1, 1)
     world.put("work", [600_000])
