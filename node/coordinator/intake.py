@@ -29,6 +29,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from oncekeeper.dedup.suspects import is_parked
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.coordinator.base import messages as m
+from oncekeeper.node.coordinator.base.pasts import divided
 from oncekeeper.node.coordinator.base.slices import GUEST, SliceState, TaskSlice
 from oncekeeper.node.coordinator.base.spans import share_out
 from oncekeeper.node.coordinator.dead_letters import ID_TAKEN, ID_USED, KEY_TAKEN, refused
@@ -41,6 +42,7 @@ from oncekeeper.node.coordinator.waiting.delay_rules import (
     EARLY_LOOK_MS,
     due_by_message,
     is_far_retry,
+    overwritten_times,
 )
 from oncekeeper.node.coordinator.waiting.later_submits import Fate
 from oncekeeper.raft.ledger.answers import Outcome, Span
@@ -276,6 +278,8 @@ class Intake:
                 elif piece.row is None and piece.is_delayed:
                     # Its message says that it is due. But if somebody has rescheduled it, only the store knows.
                     self._look_ups.add(piece)
+                elif piece.batch.due_ms and self._lanes.rule_of(piece) is not None:
+                    self._line_up_unless_postponed(piece)
                 else:
                     self.line_up.add(piece)
             case Outcome.EXECUTED | Outcome.DEAD | Outcome.CANCELLED | Outcome.MERGED:
@@ -311,6 +315,19 @@ class Intake:
                 self._state.orphans.append(piece)
             case _:  # claimed by a node or an unreachable worker, or an outcome that may change soon
                 self.wait(piece, self._settings.held_look_ms, Outcome.HELD)
+
+    def _line_up_unless_postponed(self, piece: TaskSlice) -> None:
+        """For delayed tasks with ``per`` that the log says are due. If a reschedule has given one a later time that
+        the log has lost, the ledger refuses its claim until then. It would get its permit all the same, and hold
+        back its value. So it goes to the store with the ledger's time. That needs a Confirm, because our replica
+        may lack a further reschedule, which has brought the task forward."""
+        for part, due_ms in divided(piece, overwritten_times(self._ledger, piece, self._state.wall_ms)):
+            if not due_ms:
+                self.line_up.add(part)
+            elif piece.is_sure:
+                self._store_writer.hand_on(part, due_ms)
+            else:
+                self._confirmations.wait(part)
 
     def _next_look_ms(self, piece: TaskSlice, early_ms: int) -> int:
         """Returns after how many milliseconds to look again at tasks that the ledger grants only after

@@ -15,6 +15,7 @@ where it waits for its turn. So:
 3. Every node with a live session forgets which delayed tasks it has fetched, and confirms it when no claim for them
    is under way. The reschedule waits for a node that does not answer until that node's lease has ended. A node that
    opens a session later reads the new time. The ``barrier`` before this step makes all earlier sessions known here.
+   If a node has meanwhile written the later time of a former reschedule into the row, this one begins anew.
 4. The hold is taken back. The ledger's answer says once more that the task has not started. That answer is valid
    only if the hold never ran out meanwhile.
 
@@ -58,6 +59,7 @@ from oncekeeper.node.operations.reschedule_rows import (
     MovedRows,
     due_message,
     find_copies,
+    has_time,
     move_rows,
     note_reschedule,
     waits_for,
@@ -277,7 +279,8 @@ class Rescheduler:
         # After overlapping reschedules, a task may be in its line although the ledger has a later time for it. It
         # holds back its value until then anyway, so an earlier time can only help. The hold changes the ledger's
         # time, so this is read before. A call that is repeated finds its own time there.
-        is_brought_forward = max(due_ms, self._wall_ms()) <= self._ledger.rescheduled_to_ms(task_id)
+        former_ms = self._ledger.rescheduled_to_ms(task_id)
+        is_brought_forward = max(due_ms, self._wall_ms()) <= former_ms
 
         def has_permit() -> bool:
             return not is_brought_forward and self._has_unused_permit(task_id)
@@ -306,7 +309,7 @@ class Rescheduler:
                 # It became due before the hold began. With a new time, it would hold back its value until then.
                 ended = await hold.give_back()
                 return ended if isinstance(ended, TooLate) else NotDelayed()
-            return await self._under(hold, keep, task_id, due_ms)
+            return await self._under(hold, keep, task_id, due_ms, former_ms)
         except Exception:
             await hold.drop()
             raise
@@ -344,8 +347,9 @@ class Rescheduler:
         return (permit := self._ledger.values.permits.get(task_id)) is not None and not permit.was_claimed
 
     async def _under(
-        self, hold: _Hold, keep: Callable[[TaskLog], MovedRows], task_id: TaskId, due_ms: int
+        self, hold: _Hold, keep: Callable[[TaskLog], MovedRows], task_id: TaskId, due_ms: int, former_ms: int
     ) -> Result:
+        """Takes steps 2 to 4. ``former_ms``: the time that the ledger had for the task before the hold; 0: none."""
         # The hold lowers a later time in the ledger, and ends the delay of a retry. A retry has a fence.
         may_start_earlier = (
             self._ledger.rescheduled_to_ms(task_id) == max(1, due_ms)
@@ -367,6 +371,11 @@ class Rescheduler:
                 await self._with_log(lambda log: log.delays.drop(kept.places))
             if silent := await self._untold(kept.partitions):
                 return Untold(silent)  # they cannot start the task before the hold has run out
+            # A node that finds a task due before the ledger's time writes that time into its row. It may have begun
+            # to do so before our hold, and has finished now that it was told.
+            if former_ms > due_ms and await self._with_log(lambda log: has_time(log, task_id, former_ms)):
+                await hold.give_back()
+                raise _Overtaken
             # A task that was claimed before may be a dead letter that was retried, and then it is in its queue.
             may_stand_in_queue = kept.takes_turn or self._ledger.describe(task_id).fence > 0
             waits_for_it = await self._with_log(

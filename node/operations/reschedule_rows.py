@@ -23,6 +23,7 @@ from oncekeeper.log.pages import decoded
 from oncekeeper.log.port import Fetched, Located, TaskLog
 from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.node.coordinator.base.slices import is_delayed
+from oncekeeper.node.coordinator.waiting.store_writer import MOVE_STEP_MS
 
 
 class FoundCopies(msgspec.Struct, frozen=True):
@@ -107,7 +108,7 @@ def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) ->
     """Gives the task's rows in the store the new time. Makes rows for its copies in the log that have none.
 
     A row moves only from the time in ``known``. The caller may have stalled and lost its turn. If it overwrote the
-    later time of another reschedule, the ledger would keep that one, and the due task would not start."""
+    time of another reschedule, the log and the ledger would disagree."""
     delays = log.delays
     rows = delays.find(task_id)
     stored = {(row.partition, row.offset) for row in rows}
@@ -139,6 +140,11 @@ def move_rows(log: TaskLog, known: FoundCopies, task_id: TaskId, due_ms: int) ->
     takes_turn = any(row.then == ENQUEUE for row in rows)
     positions = tuple(LogPosition(row.partition, row.offset) for row in rows)
     return MovedRows(frozenset(partitions), stands, takes_turn, positions, is_overtaken)
+
+
+def has_time(log: TaskLog, task_id: TaskId, due_ms: int) -> bool:
+    """Whether a row of the task has this time, or that time as a node rounds it up when it moves a row."""
+    return any(due_ms <= row.due_ms < due_ms + MOVE_STEP_MS for row in log.delays.find(task_id))
 
 
 def deferral_of(place: Located, due_ms: int) -> Deferral:

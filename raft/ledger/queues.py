@@ -303,12 +303,9 @@ def hold(state: LedgerState, command: Hold) -> Answered:
         elif isinstance(value, Dead | Cancelled):
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
         elif turn is not None and not state.steering.has_turn(part, turn, state.now_ms):
-            # A reschedule that has lost its turn may still have written its time to the task log. If the ledger has
-            # a later time from another reschedule, it would refuse the task although the log says that it is due.
-            # So keep the earlier of the two: ``is_stored=False`` ("not surely in the log") only lowers a time that
-            # the ledger has, and sets none otherwise.
-            if turn and new_ms:
-                state.steering.reschedule(part, new_ms, is_stored=False)
+            # A reschedule that has lost its turn changes nothing here, although it may have written its time to the
+            # task log. If another one has succeeded with a later time, that time holds: the node that finds the
+            # task due in the log writes the ledger's time there again.
             put(spans, count, Outcome.STALE if turn else Outcome.HELD)
         else:
             due_ms = max(value.due_ms, until_ms) if command.hold_ms else min(value.due_ms, until_ms)

@@ -27,9 +27,11 @@ decides it.
 
 from __future__ import annotations
 
+from itertools import groupby
+
 from oncekeeper.dedup.ids import TaskId
 from oncekeeper.log.delay_port import WaitsFor, has_order
-from oncekeeper.message.envelope import TaskBatch
+from oncekeeper.message.envelope import ENQUEUED, TaskBatch
 from oncekeeper.node.coordinator.base.messages import LedgerReads
 from oncekeeper.node.coordinator.base.slices import TaskSlice, is_delayed
 
@@ -82,6 +84,28 @@ def due_by_message(piece: TaskSlice) -> int:
     name a due time from before a reschedule.
     """
     return piece.batch.due_ms if piece.row is None and is_delayed(piece.batch) else 0
+
+
+def overwritten_times(ledger: LedgerReads, piece: TaskSlice, wall_ms: int) -> list[tuple[int, int]]:
+    """For a piece that the log says is due. Returns (count, time) for its tasks in their order. The time (wall
+    clock) is 0, unless a reschedule of the task has succeeded, its time is still ahead, and the log has an earlier
+    one. That happens if another reschedule stalls, and writes its row after the successful one.
+
+    The log's time is in the task's row, or in the copy that the store has appended to the task's queue. A task that
+    has a *permit* (its turn under ``per``) always gets 0: it holds back the tasks behind it wherever it waits."""
+    if piece.row is None:
+        log_ms = piece.batch.due_ms if piece.batch.then == ENQUEUED else None
+    else:
+        log_ms = piece.row.due_ms if piece.row.reason is WaitsFor.TIME else None
+    if log_ms is None or not ledger.has_due_times(piece.ids):
+        return [(piece.count, 0)]
+
+    def time_ms(task_id: TaskId) -> int:
+        due_ms = ledger.rescheduled_to_ms(task_id)
+        is_overwritten = due_ms > max(log_ms, wall_ms) and ledger.was_moved(task_id)
+        return due_ms if is_overwritten and task_id not in ledger.values.permits else 0
+
+    return [(len(list(tasks)), due_ms) for due_ms, tasks in groupby(piece.ids, time_ms)]
 
 
 def expires_from_ms(piece: TaskSlice, rescheduled_ms: int) -> int:

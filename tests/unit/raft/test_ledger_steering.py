@@ -136,15 +136,15 @@ def test_a_reschedule_changes_nothing_until_the_one_before_it_has_ended():
     assert take_turn(world) > turn
 
 
-@pytest.mark.parametrize(("new_ms", "kept_ms"), [(100, 100), (5000, 900)])
-def test_a_reschedule_that_has_lost_its_turn_neither_frees_nor_postpones_the_task(new_ms, kept_ms):
+@pytest.mark.parametrize("new_ms", [100, 5000])
+def test_a_reschedule_that_has_lost_its_turn_changes_nothing(new_ms):
     world, _ = rescheduled()
     lost = take_turn(world)
     world.apply(c.Advance("n1", 1000), c.Advance("n1", 1000))
     assert world.ledger.classify(ONE)[0].outcome is Outcome.EARLY, "the turn ends before its hold"
     take_turn(world)
     assert said(world, c.Hold(ONE, 0, world.now_ms + new_ms, lost)) == [Outcome.STALE]
-    assert (world.ledger.classify(ONE)[0].outcome, new_time(world)) == (Outcome.EARLY, world.now_ms + kept_ms)
+    assert (world.ledger.classify(ONE)[0].outcome, new_time(world)) == (Outcome.EARLY, world.now_ms + 900)
 
 
 def test_version_7_has_no_turns():

@@ -13,6 +13,7 @@ from oncekeeper.log.delay_port import RUN, Deferral, LogPosition
 from oncekeeper.log.port import Unsent
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.api import Unavailable
+from oncekeeper.node.coordinator.base.messages import Confirm
 from oncekeeper.node.operations import reschedule
 from oncekeeper.node.operations.reschedule import NotDelayed, Overdue, Rescheduled
 from oncekeeper.node.operations.reschedule_rows import FoundCopies, find_copies, move_rows
@@ -259,16 +260,104 @@ def test_a_row_that_the_log_leaves_at_its_time_is_not_taken_for_overtaken(monkey
     assert (moved.stands, moved.is_overtaken) == (False, False)
 
 
-def with_permit_and_later_time(rule):
+ORDERED = "customer ordered=customer"
+BODIES = (b'{"customer":1}',)
+
+
+def overwritten(rule, in_ms=HOUR_MS, then=""):
+    """A reschedule has succeeded. Then one that had stalled has written the present time into the row, and died."""
     world = started(1, rule)
-    world.log.append([msgspec.structs.replace(delayed(world, per=rule), bodies=(b'{"customer":1}',))])
+    world.log.append([msgspec.structs.replace(delayed(world, per=rule, then=then), bodies=BODIES)])
     work_for(world, 1)
     caller = RescheduleCaller(world)
-    later_ms = world.wall_ms + HOUR_MS
+    later_ms = world.wall_ms + in_ms
     assert caller.reschedule(TASK, later_ms) == Rescheduled()
     move_row(world, world.wall_ms)
+    return world, caller, later_ms
+
+
+def tell_of_row(world, caller):
     asyncio.run(caller.tell("n1", frozenset(row.partition for row in world.log.delays.find(TASK))))
+
+
+def submit_next(world, rule):
+    task = keyed_id("default", "b")
+    batch = TaskBatch(handler="mail", ids=ids_of([task]), bodies=BODIES, keys=("b",), per=rule)
+    world.log.append([msgspec.structs.replace(batch, submitted_ms=world.wall_ms)])
+    return task
+
+
+@pytest.mark.parametrize("rule", [ORDERED, "customer concurrency=1"])
+@pytest.mark.parametrize("then", ["", "enqueue"])
+@pytest.mark.parametrize("in_ms", [20_000, 90_000])
+@pytest.mark.parametrize("is_next_waiting", [False, True])
+def test_a_time_that_a_stalled_reschedule_has_written_holds_back_no_later_task(
+    rule, then, in_ms, is_next_waiting
+):
+    world, caller, later_ms = overwritten(rule, in_ms, then)
+    if not is_next_waiting:
+        tell_of_row(world, caller)
+        work_for(world, 1)
+    following = submit_next(world, rule)
+    tell_of_row(world, caller)
     work_for(world, 2)
+    assert (world.effects, list(world.ledger.values.permits)) == ({following: 1}, [])
+    assert [row.due_ms for row in world.log.delays.find(TASK)] == [later_ms]
+    work_for(world, in_ms // 1000 + 1)
+    assert (world.effects, world.unsettled()) == ({following: 1, TASK: 1}, 0)
+    assert 0 <= dict(world.started)[TASK] - later_ms <= 1000
+
+
+@pytest.mark.parametrize("then", ["", "enqueue"])
+def test_a_task_whose_row_got_the_ledgers_time_again_can_be_brought_forward(then):
+    world, caller, _ = overwritten(ORDERED, then=then)
+    tell_of_row(world, caller)
+    work_for(world, 1)
+    assert caller.reschedule(TASK, world.wall_ms) == Rescheduled()
+    work_for(world, 2)
+    assert (world.effects, world.unsettled()) == ({TASK: 1}, 0)
+
+
+def test_a_node_whose_replica_lacks_a_further_reschedule_does_not_write_the_former_time():
+    world, caller, _ = overwritten(ORDERED)
+    node = world.nodes["n1"]
+    perform = node.perform
+
+    def catching_up(effect):
+        if isinstance(effect, Confirm):
+            node.perform = perform
+            world.propose((Hold(ids_of([TASK]), 0, world.wall_ms),))
+        perform(effect)
+
+    node.perform = catching_up
+    tell_of_row(world, caller)
+    work_for(world, 1)
+    assert (world.effects, world.unsettled()) == ({TASK: 1}, 0)
+
+
+@pytest.mark.parametrize("in_ms", [0, 120_000])
+def test_a_reschedule_begins_anew_if_a_node_gives_the_row_the_ledgers_former_time(in_ms):
+    world, caller, later_ms = overwritten(ORDERED)
+    tell = caller.tell
+    late_moves = [later_ms]
+
+    async def after_late_move(*arguments):
+        while late_moves:
+            move_row(world, late_moves.pop())
+        return await tell(*arguments)
+
+    caller.tell = after_late_move
+    due_ms = world.wall_ms + in_ms
+    assert caller.reschedule(TASK, due_ms) == Rescheduled()
+    assert [row.due_ms for row in world.log.delays.find(TASK)] == [due_ms]
+
+
+def with_permit_and_later_time(rule):
+    world, caller, later_ms = overwritten(rule)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(world.ledger), "was_moved", lambda *_: False)  # as on a replica that lags
+        tell_of_row(world, caller)
+        work_for(world, 2)
     assert TASK in world.ledger.values.permits
     return world, caller, later_ms
 

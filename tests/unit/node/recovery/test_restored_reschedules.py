@@ -164,6 +164,15 @@ def test_a_reschedule_that_failed_and_changed_nothing_moves_no_row(tmp_path, led
     assert recovered(restored) == ("waiting", NEXT_MONTH_MS)
 
 
+@pytest.mark.parametrize("hold_ms", [0, 5000])
+@pytest.mark.parametrize("row_ms", [TOMORROW_MS, NEXT_WEEK_MS, NEXT_MONTH_MS])
+@pytest.mark.parametrize("failed_ms", [DUE_MS, TOMORROW_MS])
+def test_a_reschedule_that_had_lost_its_turn_does_not_get_its_time(tmp_path, failed_ms, row_ms, hold_ms):
+    restored = copies(tmp_path, NEXT_WEEK_MS, row_ms)
+    (span,) = restored.driver.do(Hold(IDS, hold_ms, failed_ms, turn=1)).spans
+    assert (span.outcome, recovered(restored)) == (Outcome.STALE, ("waiting", NEXT_WEEK_MS))
+
+
 def recovered_again(restored: Restored, folder: Path) -> tuple[str, int]:
     pass_time(restored, 3000)
     RestoreNote(folder).write(RESTORED_MS)
