@@ -397,14 +397,15 @@ def _run_step(run: Run, task: CurrentTask, arguments: Any, may_repeat: bool) -> 
     ``_returned``, where the node can finish it."""
     items = attempt_of(task).items = StepItems(task, hosts[-1])
     waits = True
+    is_stopped = False
     try:
         value = run(task, arguments)
         waits = may_repeat
     except Interruption:
-        waits = False
+        is_stopped = True
         raise
     finally:
-        if items.close() and waits:
+        if items.close(is_stopped) and waits and not is_stopped:
             items.wait(task)
     return value
 
@@ -412,22 +413,23 @@ def _run_step(run: Run, task: CurrentTask, arguments: Any, may_repeat: bool) -> 
 async def _run_async_step(run: Run, task: CurrentTask, arguments: Any, may_repeat: bool) -> Any:
     items = attempt_of(task).items = StepItems(task, hosts[-1])
     waits = True
+    is_stopped = False
     try:
         value = await run(task, arguments)
         waits = may_repeat
     except Interruption, asyncio.CancelledError, GeneratorExit:
-        waits = False
+        is_stopped = True
         raise
     finally:
-        if items.close() and waits:
+        if items.close(is_stopped) and waits and not is_stopped:
             await items.wait_async(task)
     return value
 
 
 def _lacking_items(task: CurrentTask) -> StepItems | None:
-    """Returns the items of a step if some are not stored yet, or were dropped."""
+    """Returns the items of a step if some or their end are not stored yet, or some were dropped."""
     items: StepItems | None = attempt_of(task).items
-    return items if items is not None and (items.unsent or items.loss) else None
+    return items if items is not None and (items.is_pending or items.loss) else None
 
 
 def _mark_for(step: CurrentTask) -> TaskResult | None:

@@ -101,7 +101,8 @@ async def get_stream(
 ) -> streams.StreamAnswer:
     """The items that a run and its steps have emitted
 
-    Ask again with `next` as `after`, and you get each item once and in order. 404: the run has not begun yet.
+    Ask again with `next` as `after`, and you get each item once and in order. A row with `is_cut` is no item:
+    it says that its `step` may lack its last items. 404: the run has not begun yet.
     """
     await _check_may_read(node, id, request)
     return await streams.run_stream(node, id_text(id), query.after, query.wait_ms, request.app[RECORD_WATCH])

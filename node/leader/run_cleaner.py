@@ -33,6 +33,7 @@ from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.runs.chunks import chunk_id, chunk_in, floor_id, floor_of, floor_record
 from oncekeeper.runs.history import page_id, summary_id
 from oncekeeper.runs.history_reader import lowest_page
+from oncekeeper.runs.item_receipts import receipt_id, receipts_of
 from oncekeeper.runs.names import letter_key
 from oncekeeper.runs.pages import RunSummary, summary_in
 
@@ -114,15 +115,22 @@ def _summaries(after: SummaryCursor, log: TaskLog) -> list[HistoryRecord]:
 
 
 def _drop_chunks(summary: RunSummary, before_ms: int, log: TaskLog) -> bool:
-    """Deletes the oldest items of steps that may go. Returns whether more may follow."""
+    """Deletes the oldest items of steps that may go, and their receipts. Returns whether more may follow."""
     runs = runs_of(log)
     opened = summary.opened
     is_whole = summary.is_over and summary.at_ms < before_ms
     floor = floor_of(opened, runs.run_records)
     # The floor is raised first, so a crash may have left the chunks below it.
     below = [chunk_id(opened, number) for number in range(max(0, floor - CHUNK_ROWS), floor)]
-    if left := {each.id for each in runs.run_records(below)}:
-        runs.drop_run_records([each for each in below if each in left])
+    if left := {each.id: each for each in runs.run_records(below)}:
+        serials = {part.serial for each in left.values() for part in chunk_in(each).parts}
+        # The last receipt of a step goes first, because those behind a gap would not be found again.
+        receipts = [
+            receipt_id(opened, serial, number)
+            for serial, row in receipts_of(opened, serials, runs.run_records).items()
+            for number in reversed(range(len(row)))
+        ]
+        runs.drop_run_records([*receipts, *(each for each in below if each in left)])
     ids = [chunk_id(opened, number) for number in range(floor, floor + CHUNK_ROWS)]
     old = {
         each.id

@@ -4,11 +4,13 @@ An attempt first gets a *position*: the node finds the end of the run's chunks, 
 attempt has begun. So all items of a later attempt will lie behind that position, and so will the attempt's own next
 items. Before it appends, a node reads the chunks from the position on. Therefore no item is stored twice, however
 often and however late a request is repeated, and none is stored behind an item of a later attempt.
+
+One receipt is stored before an attempt's first item, and one behind its last (oncekeeper/runs/item_receipts.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from oncekeeper.dedup.ids import id_text, keyed_id
@@ -19,7 +21,8 @@ from oncekeeper.runs import chunks
 from oncekeeper.runs.chunks import Chunk, ChunkPart, SentItems, StreamPosition
 from oncekeeper.runs.entries import Opened, encode
 from oncekeeper.runs.history import page_id, summary_id
-from oncekeeper.runs.names import birth_of_step, run_of_step
+from oncekeeper.runs.item_receipts import ItemReceipt, receipt_id, receipts_of
+from oncekeeper.runs.names import birth_of_step, run_of_step, serial_of_step
 from oncekeeper.runs.pages import summary_in
 
 _WINDOW_MAX = 64
@@ -28,7 +31,7 @@ _WINDOW_MAX = 64
 async def store_items(
     node: LedgerAndLog, sent: Sequence[SentItems], now_ms: int
 ) -> list[StreamPosition | None]:
-    """Returns the next position of each attempt; None if it may store nothing more. All steps share one commit."""
+    """Returns the next position of each attempt; None if it may store nothing more. All steps share the commits."""
     positions = [each.position for each in sent]
     for at, each in enumerate(sent):
         if each.position is None:
@@ -42,9 +45,12 @@ async def store_items(
         elif each.position is not None:
             run = _run_of(each)
             writers.setdefault(run, _ChunkWriter(run, each.position.chunks)).add(at, each, each.position)
+    # The receipts have commits of their own, because Kafka may store only a part of one.
+    await _store_receipts(node, writers.values(), False, now_ms)
     unfinished = [*writers.values()]
     while unfinished:
         unfinished = await node.with_log(partial(_read_and_write, unfinished, now_ms))
+    await _store_receipts(node, writers.values(), True, now_ms)
     for writer in writers.values():
         for at in writer.sent:
             positions[at] = None if at in writer.refused else StreamPosition(writer.number, writer.pages)
@@ -131,13 +137,24 @@ class _ChunkWriter:
         self._window = min(_WINDOW_MAX, 4 * self._window)
         return False
 
+    def receipts(self, is_whole: bool) -> dict[int, ItemReceipt]:
+        """Returns the receipts that must come before the chunk, or with ``is_whole`` behind it, by serials."""
+        receipts = {}
+        for step, at in self._places.items():
+            sent = self.sent[at]
+            is_due = sent.is_last if is_whole else sent.first == 0
+            if is_due and at not in self.refused:
+                receipt = ItemReceipt(chunks.CHUNK_FORMAT, step, sent.fence, is_whole, self.pages)
+                receipts[serial_of_step(sent.key)] = receipt
+        return receipts
+
     def write(self, now_ms: int) -> PageWrite | None:
         parts = []
         for step, at in self._places.items():
             sent = self.sent[at]
             values = sent.values[self._stored[at] - sent.first :]
             if values and at not in self.refused:
-                parts.append(ChunkPart(step, sent.fence, self._stored[at], values, sent.is_cut))
+                parts.append(ChunkPart(step, serial_of_step(sent.key), sent.fence, self._stored[at], values))
         if not parts:
             return None
         text = encode(Chunk(chunks.CHUNK_FORMAT, self.pages, parts))
@@ -162,3 +179,23 @@ def _read_and_write(writers: list[_ChunkWriter], now_ms: int, log: TaskLog) -> l
         else:
             unfinished.append(writer)
     return unfinished
+
+
+async def _store_receipts(
+    node: LedgerAndLog, writers: Iterable[_ChunkWriter], is_whole: bool, now_ms: int
+) -> None:
+    due = {each.run: receipts for each in writers if (receipts := each.receipts(is_whole))}
+    while due and not await node.with_log(partial(_append_receipts, due, now_ms)):
+        pass
+
+
+def _append_receipts(due: dict[Opened, dict[int, ItemReceipt]], now_ms: int, log: TaskLog) -> bool:
+    """Leaves out those that are stored or outdated. Returns False if another node has taken the place of one."""
+    runs = runs_of(log)
+    writes = [
+        PageWrite(HistoryRecord(receipt_id(run, serial, len(row)), encode(receipts[serial]), now_ms))
+        for run, receipts in due.items()
+        for serial, row in receipts_of(run, receipts, runs.run_records).items()
+        if not row or receipts[serial].follows(row[-1])
+    ]
+    return not writes or all(runs.append_pages(writes)[0])

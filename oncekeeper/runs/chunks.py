@@ -48,17 +48,19 @@ class SentItems(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ] = None
     first: Annotated[int, Meta(ge=0, le=1 << 48, description="how many items came before these")] = 0
     values: list[Raw] = []
-    is_cut: Annotated[bool, Meta(description="the attempt drops all items that follow `values`")] = False
+    is_last: Annotated[
+        bool, Meta(description="the attempt has ended by itself, and has no further items")
+    ] = False
 
 
-class ChunkPart(msgspec.Struct, frozen=True, omit_defaults=True):
-    """As in SentItems. ``step`` is the id of its task."""
+class ChunkPart(msgspec.Struct, frozen=True):
+    """As in SentItems. ``step`` is the id of its task, and ``serial`` its number in the run."""
 
     step: str
+    serial: int
     fence: int
     first: int
     values: list[Raw]
-    is_cut: bool = False
 
 
 class Chunk(msgspec.Struct, frozen=True):

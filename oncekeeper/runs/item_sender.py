@@ -4,6 +4,8 @@
 request, so an item costs no commit of its own. A step ends only when its items are stored. So they come before
 whatever the workflow does next. As a result does, they wait for the end of an outage, however long that takes.
 The node is told of that wait, so that `oncekeeper attention` and `oncekeeper why` can show it.
+
+The last request of a step says that it has no further items. Without that, readers learn that some may be missing.
 """
 
 from __future__ import annotations
@@ -47,8 +49,7 @@ EXCUSED_S: Final = OUTAGE_S
 stalls at each request, so a step that emits without end would never reach its time limit."""
 STALLED_BYTES_MAX: Final = 64 << 20
 """On an event loop, ``emit`` then stops waiting, because it would block other tasks until their time is up. If
-more than this is unsent, the stream ends there, and its last item tells the readers so. Keep it far above
-REQUEST_BYTES and the size of an item: that last item must not be in a request yet."""
+more than this is unsent, the stream ends there."""
 _TROUBLE_CHARS_MAX: Final = 200
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
@@ -75,8 +76,8 @@ class StepItems:
         """While the step has ended or is slowed down: since when it has had no answer. Otherwise infinite."""
         self.is_closed = False
         """It takes no further items."""
-        self.is_cut = False
-        """Whether the last of ``unsent`` must tell the readers that later items were dropped."""
+        self.must_tell_end = False
+        """The step has ended by itself and has dropped no item, and no node has stored that yet."""
         self.loss = ""
         """Says where and why its stream ends, if items were dropped."""
         self._first_stall_s = math.inf
@@ -88,6 +89,11 @@ class StepItems:
         self._id = task.id
         self._host = host
         self._pid = os.getpid()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether there is something left to send."""
+        return bool(self.unsent) or self.must_tell_end
 
     def emit(self, task: CurrentTask, text: bytes) -> None:
         if os.getpid() != self._pid:
@@ -116,6 +122,7 @@ class StepItems:
         _log.warning("the stream of %s ends after %d items: %s", self.name, count, why)
         self.loss = f"its stream ends after {count} items: {why}"
         self.is_closed = True
+        self.must_tell_end = False
 
     def tell(self, trouble: str) -> None:
         """Only the thread that sends may call it, and without the lock."""
@@ -123,22 +130,27 @@ class StepItems:
             self._trouble = trouble
             self._host.on_items_trouble(self._id, self.fence, trouble)
 
-    def close(self) -> bool:
-        """Call it when the handler has ended. Returns whether there is a reason to call ``wait``."""
-        self.is_closed = True
-        has_unsent = bool(self.unsent) and os.getpid() == self._pid
-        return has_unsent and sender_of(self._host).hurry(self)
+    def close(self, is_stopped: bool = False) -> bool:
+        """Call it when the handler has ended, or was interrupted (``is_stopped``). Returns whether there is a
+        reason to call ``wait``."""
+        # In this order, because the sender's thread counts an item as stored before it takes it from ``unsent``.
+        if not (self.unsent or self.stored) or os.getpid() != self._pid:
+            self.is_closed = True
+            return False
+        sender = sender_of(self._host)
+        sender.close(self, is_stopped)
+        return sender.hurry(self)
 
     def wait(self, task: CurrentTask) -> None:
         """Waits until all items are stored, or refused."""
-        while self.unsent:
+        while self.is_pending:
             self._extend(task)
             sender_of(self._host).wait_a_moment(self, 0)
 
     async def wait_async(self, task: CurrentTask) -> None:
         """Does the same without a thread, because other tasks need those to store their results."""
         began_s = time.monotonic()
-        while self.unsent:  # the sender's thread knows no event loop
+        while self.is_pending:  # the sender's thread knows no event loop
             self._extend(task)
             await asyncio.sleep(min(_AGAIN_S, _LOOK_S + (time.monotonic() - began_s) / 10))
 
@@ -163,7 +175,7 @@ class ItemSender:
         self._lock = threading.Lock()
         """``with`` takes it directly. A TimeIsUp could leave it locked in the Python code of a Condition."""
         self._changed = threading.Condition(self._lock)
-        self._waiting: dict[StepItems, None] = {}  # those with unsent items, in the order of their turns
+        self._waiting: dict[StepItems, None] = {}  # those with something to send, in the order of their turns
         if has_thread:
             thread = lasting_thread("oncekeeper-items", self._run)
             Context().run(thread.start)  # it must inherit nothing of this task
@@ -179,30 +191,35 @@ class ItemSender:
             self._waiting[items] = None
 
     def hurry(self, items: StepItems) -> bool:
-        """Has the items sent without a pause. Returns whether some are left."""
+        """Has the items sent without a pause. Returns whether something is left to send."""
         with self._lock:
             items.waits_since_s = min(items.waits_since_s, time.monotonic())
-            if items.unsent:  # a TimeIsUp may have cut ``add`` short
+            if items.is_pending:  # ``close`` has not done this, and a TimeIsUp may have cut ``add`` short
                 self._waiting[items] = None
             self._changed.notify_all()
-        while items.unsent and not self._has_thread:
+        while items.is_pending and not self._has_thread:
             self._send_some()
-        return bool(items.unsent)
+        return items.is_pending
+
+    def close(self, items: StepItems, is_stopped: bool) -> None:
+        with self._lock:
+            if not items.is_closed:
+                items.is_closed = True
+                items.must_tell_end = not is_stopped
 
     def cut_off(self, items: StepItems) -> None:
         """Takes no further items, but still sends those that it has."""
         with self._lock:
             if not items.is_closed:
-                items.is_cut = True
                 items.end_after(
                     items.stored + len(items.unsent), "too many are unsent, and a coroutine cannot wait"
                 )
 
     def wait_a_moment(self, items: StepItems, bytes_max: int) -> None:
-        """Waits for the next answer, if more than ``bytes_max`` are unsent. A wait without an end could not be
-        interrupted at a time limit."""
+        """Waits for the next answer, if more than ``bytes_max`` or the step's end are unsent. A wait without an end
+        could not be interrupted at a time limit."""
         with self._lock:
-            if items.unsent and items.unsent_bytes > bytes_max:
+            if items.must_tell_end or (items.unsent and items.unsent_bytes > bytes_max):
                 self._changed.wait(_AGAIN_S)
 
     def _run(self) -> None:
@@ -234,7 +251,7 @@ class ItemSender:
             items.tell("")
         with self._lock:
             for (items, part), position in zip(sent.items(), positions, strict=True):
-                self._answered(items, len(part.values), position)
+                self._answered(items, part, position)
             self._changed.notify_all()
 
     def _next_request(self) -> dict[StepItems, SentItems]:
@@ -252,24 +269,27 @@ class ItemSender:
                     break
                 values.append(msgspec.Raw(text))
                 size += len(text) + 1
-            if values or items.position is None:
-                is_cut = items.is_cut and len(values) == len(items.unsent)
+            is_last = items.must_tell_end and items.position is not None and len(values) == len(items.unsent)
+            if values or is_last or items.position is None:
                 sent[items] = SentItems(
-                    items.key, items.queue, items.fence, items.position, items.stored, values, is_cut
+                    items.key, items.queue, items.fence, items.position, items.stored, values, is_last
                 )
         return sent
 
-    def _answered(self, items: StepItems, count: int, position: StreamPosition | None) -> None:
+    def _answered(self, items: StepItems, part: SentItems, position: StreamPosition | None) -> None:
         if position is None:
             self._drop(items, "the step has ended or has a later attempt, or the log has lost its items")
             return
+        count = len(part.values)
         items.position = position
         items.position_until_s = time.monotonic() + _POSITION_S if count else math.inf
         items.stored += count
         for _ in range(count):
             items.unsent_bytes -= len(items.unsent.popleft())
+        if part.is_last:
+            items.must_tell_end = False
         del self._waiting[items]
-        if items.unsent:
+        if items.is_pending:
             self._waiting[items] = None
         is_slowed = items.waits_since_s < math.inf and items.unsent_bytes > UNSENT_BYTES_MAX // 2
         items.waits_since_s = time.monotonic() if items.is_closed or is_slowed else math.inf

@@ -76,8 +76,10 @@ class StreamItem(_Item[T]):
     ``after``.
 
     If a step has emitted it, ``step`` is the id of that step, and ``is_first`` marks the first item of an attempt.
-    Then drop all earlier items of that step, because it runs again. ``is_cut`` says that the attempt has dropped
-    the items after this one, as an async step does with over 64 MiB in an outage."""
+    Then drop all earlier items of that step, because it runs again.
+
+    With ``is_cut`` it is no item, and its ``value`` is None, whatever type you have asked for. It says that
+    ``step`` may lack its last items, for example because its worker has died."""
 
     step: str = ""
     is_first: bool = False
@@ -287,8 +289,8 @@ class WorkflowRun[R]:
     def stream(self, kind: type[T], *, after: str = "") -> Iterator[StreamItem[T]]: ...
     def stream(self, kind: Any = Any, *, after: str = "") -> Iterator[StreamItem[Any]]:
         """Yields each item that the run and its steps emit, once and in order, from the first or behind the cursor
-        ``after``. It waits for more until the run has ended or failed. A step's last items may be missing, for
-        example if its worker dies. See docs/reference/workflows.md."""
+        ``after``. It waits for more until the run has ended or failed. If a step's last items may be missing, it
+        yields a notice in their place, which has ``is_cut`` and no value. See docs/reference/workflows.md."""
         convert = converter(kind)
         answer = {"next": after, "is_over": False}
         while not (answer["is_over"] or answer.get("is_idle")):
@@ -391,8 +393,9 @@ def _deadline(timeout: Duration | None) -> float:
 
 def _items_in(answer: dict[str, Any], convert: Callable[[Any], Any]) -> Iterator[StreamItem[Any]]:
     for each in answer["items"]:
-        item = StreamItem(each["cursor"], convert(each["value"]))
+        is_cut = each.get("is_cut", False)
+        item: StreamItem[Any] = StreamItem(each["cursor"], None if is_cut else convert(each["value"]))
         item.step = each.get("step", "")
         item.is_first = each.get("is_first", False)
-        item.is_cut = each.get("is_cut", False)
+        item.is_cut = is_cut
         yield item

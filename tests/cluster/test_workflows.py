@@ -114,6 +114,16 @@ def talk_cpu(name: str) -> None:
     _talk(name)
 
 
+@app.task(on_doubt="check")
+def talk_once(name: str) -> None:
+    _talk(name)
+
+
+@talk_once.check
+def has_talked(name: str) -> bool:
+    return True
+
+
 @app.workflow
 def chat(name: str) -> None:
     globals()[name].submit(name).result()
@@ -215,6 +225,15 @@ def test_a_step_is_heard_while_it_runs_and_begins_again_after_its_worker_has_die
 
     numbers = [(number, False) for number in range(3000)]
     assert asyncio.run(follow()) == [("listen", True), ("listen", True), *numbers, ("bye", False)]
+
+
+def test_a_reader_is_told_if_a_step_succeeds_although_its_worker_has_died(place):
+    folder, flows = place
+    heard = []
+    for item in flows.chat.submit("talk_once").stream(str):
+        (folder / "heard-talk_once").touch()
+        heard.append((item.value, item.is_cut))
+    assert heard == [("listen", False), (None, True), ("bye", False)]
 
 
 def test_a_run_and_its_message_exist_only_if_their_transactions_commit(place):

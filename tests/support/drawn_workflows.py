@@ -369,12 +369,12 @@ class Trial:
         self.is_over = state in ("succeeded", "cancelled")
 
     def _follow(self):
-        """Reads the stream as the manual says."""
+        """Reads the stream as the manual says. A step that emits runs again if it dies, so a notice is a fault."""
         kept = []
         for item in self.run.stream():
             kept = [each for each in kept if not (item.is_first and each.step == item.step)]
             kept.append(item)
-        return [each.value for each in kept]
+        return ["a notice" if each.is_cut else each.value for each in kept]
 
     def faults(self):
         if not self.is_over:

@@ -252,7 +252,7 @@ def test_readers_are_told_where_a_coroutine_has_cut_its_stream(app, monkeypatch,
         say.submit().result()
 
     read = [(item.value, item.is_cut) for item in talk.submit().stream()]
-    assert read == [(number, number == 6) for number in range(min(count, 7))]
+    assert read == [(number, False) for number in range(min(count, 7))] + [(None, True)] * (count > 7)
 
 
 @pytest.mark.nightly
@@ -273,7 +273,7 @@ def test_many_items_take_few_records_and_none_of_the_history(app, oncekeeper_clu
     of_silent_run = records()
     run = talk.submit(12_000)
     assert [each.value for each in run.stream()] == [*range(12_000)]
-    assert (records(), len(run.info()["timeline"])) == (2 * of_silent_run + 1, 3)
+    assert (records(), len(run.info()["timeline"])) == (2 * of_silent_run + 3, 3)  # a chunk, and two receipts
 
 
 def test_emit_does_nothing_in_a_plain_task_a_plain_call_and_a_check(app, oncekeeper_cluster):
@@ -293,7 +293,7 @@ def test_emit_does_nothing_in_a_plain_task_a_plain_call_and_a_check(app, oncekee
 
     assert (say(), say.submit().result()) == (1, 1)
     oncekeeper_cluster.crash(say, at="return 1")
-    assert told(talk.submit()) == [("said", True)]
+    assert told(talk.submit()) == [("said", True), (None, False)]  # the notice of a cut
 
 
 def test_emit_raises_in_code_that_belongs_to_no_task(app):
@@ -534,11 +534,12 @@ def test_a_step_that_emits_without_end_reaches_its_time_limit_on_a_slow_cluster(
     assert 600 < cluster.now_s < 640
 
 
-@pytest.mark.parametrize("count", [5, 11], ids=["at its end", "in emit"])
-def test_a_step_that_waits_for_its_items_has_time_until_an_outage_is_over(monkeypatch, count):
+@pytest.mark.parametrize(("count", "requests"), [(5, 1), (11, 3)], ids=["at its end", "in emit"])
+def test_a_step_that_waits_for_its_items_has_time_until_an_outage_is_over(monkeypatch, count, requests):
+    """After a wait in ``emit``, the step still asks for a new position, and then tells its end."""
     cluster = SlowCluster(monkeypatch, answer_s=3600)
     cluster.items.position = StreamPosition(0, 0)
     cluster.emit(count)
     if cluster.items.close():
         cluster.items.wait(cluster.task)
-    assert (cluster.now_s, cluster.stored) == (3600, count)
+    assert (cluster.now_s, cluster.stored) == (3600 * requests, count)
