@@ -89,7 +89,9 @@ class Crowder(SimulatedUser):
 
     def _awaits_leader(self) -> bool:
         """Whether a killed container may still own partitions. Its successor has another name, so only a leader
-        ends its session. If it was the leader itself, the next one comes after LEAD_MS, and no later."""
+        ends its session. If it was the leader itself, the next one comes after LEAD_MS plus its ``patience_ms``,
+        which is twice the time of a write. Once the faults are healed, that is far less than the CALM_S that the
+        check waits afterwards. So this excuse ends after LEAD_MS, and a session that stays is found."""
         world = self.clients.world
         node = world.processes[world.names[0]].node
         if node is None or not world.options.diskless or len(node.ledger.sessions) <= len(world.names):
