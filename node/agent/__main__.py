@@ -32,7 +32,7 @@ from oncekeeper.node.agent.log_writer import LogWriter
 from oncekeeper.node.agent.options import WorkerOptions
 from oncekeeper.node.pools.events import PoolEvent, PoolSettings, WorkerStartError
 from oncekeeper.node.pools.pools import WorkerPools
-from oncekeeper.node.telemetry.logs import set_up_logging
+from oncekeeper.node.telemetry.logs import print_fatal, set_up_logging
 from oncekeeper.worker.messages import Report
 from oncekeeper.worker.remote_messages import SECRET_BYTES
 
@@ -81,19 +81,24 @@ async def run(options: WorkerOptions, folder: Path) -> None:
     try:
         await agent.run()
     finally:
-        logging.shutdown()  # so that an error is the last line
+        logging.shutdown()  # so that an error or a traceback comes last
 
 
-def main(text: str) -> None:
+def main(text: str) -> int:
     leave_process_1()
+    options = msgspec.json.decode(text, type=WorkerOptions)
     try:
         with journal_folder() as folder:
-            uvloop.run(run(msgspec.json.decode(text, type=WorkerOptions), folder))
+            uvloop.run(run(options, folder))
     except (OncekeeperError, NotWelcome, WorkerStartError) as error:
-        sys.exit(f"error: {error}")
+        fatal = str(error)
     except OSError as error:
-        sys.exit(f"error: a worker needs a temporary folder for its work journals (TMPDIR): {error}")
+        fatal = f"a worker needs a temporary folder for its work journals (TMPDIR): {error}"
+    else:
+        return 0
+    print_fatal(fatal, socket.gethostname(), as_json=options.logs_json)
+    return 1
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    sys.exit(main(sys.argv[1]))

@@ -36,7 +36,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
     with quick_imports():
         import_pysyncobj()
         import asyncio
-        import logging
+        import socket
 
         import uvloop
 
@@ -48,7 +48,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         from oncekeeper.node.cluster.config import Address, ConfigError, parse_flags
         from oncekeeper.node.diskless.container_runner import ContainerRunner
         from oncekeeper.node.diskless.health_port import health_port
-        from oncekeeper.node.telemetry.logs import set_up_logging
+        from oncekeeper.node.telemetry.logs import print_fatal, set_up_logging
 
         gc.collect()  # or a megabyte of garbage would be frozen with the modules
 
@@ -61,6 +61,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
         async with health_port(address, container.health, container.metrics.text):
             return await container.run()
 
+    name = socket.gethostname()  # until the container has its own name
     try:
         with journal_folder() as folder:
             container = ContainerRunner(cluster_in_environment(), parse_flags(settings), folder)
@@ -69,8 +70,7 @@ def run(settings: list[str], health: str | None, logs_json: bool) -> int:
             keep_clearing_left_folders()
             return uvloop.run(serve(container))
     except (ConfigError, OncekeeperError) as error:
-        logging.shutdown()  # so that the error is the last line
-        print(f"error: {error}", file=sys.stderr)
+        print_fatal(str(error), name, as_json=logs_json)
         return 2 if isinstance(error, ConfigError) else 1
 
 

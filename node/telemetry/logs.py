@@ -48,6 +48,13 @@ class TextLines(logging.Formatter):
         return f"{seconds} {record.levelname.lower():7} " + "\n    ".join(shown)
 
 
+def print_fatal(text: str, node: str, *, as_json: bool) -> None:
+    """Prints the error that ends a process, as the last line of its log. Logging need not be set up."""
+    logging.shutdown()  # lines may still wait to be written
+    record = logging.LogRecord("oncekeeper", logging.ERROR, "", 0, text, (), None)
+    print(JsonLines(node).format(record) if as_json else f"error: {text}", file=sys.stderr)
+
+
 def set_up_logging(node: str, *, as_json: bool = True, handler: logging.Handler | None = None) -> None:
     """Sets up logging for the whole process. The main program calls it once."""
     handler = handler or logging.StreamHandler(sys.stderr)
