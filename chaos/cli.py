@@ -39,6 +39,14 @@ LoadOption = Annotated[
 ]
 SeedOption = Annotated[int, typer.Option("--seed", help="Decides which nodes get the faults.")]
 
+LEGEND = """\
+effects:       how often a task took effect. There may be fewer than tasks: a submit can fail during a fault,
+               and a task can fail for good, be skipped, or wait for a person. There may be more with
+               on_doubt="rerun". The verdict says whether a task was lost, or wrongly took effect twice.
+late effects:  effects of an attempt that ran on after the doubt about it was resolved.
+in time:       how many of the scenario's goals, such as "claims resume within 2 s", were reached in time.
+               The verdict does not depend on them, because this machine may be busy."""
+
 
 @chaos_app.command("list")
 def list_scenarios(json: JsonOption = False) -> int:
@@ -195,7 +203,7 @@ def _tell(run: Run) -> None:
 
 
 def print_runs(runs: list[Run]) -> None:
-    """Prints a table with one row for each run."""
+    """Prints a table with one row for each run, and what its columns mean."""
     columns = (
         "#",
         "scenario",
@@ -203,19 +211,20 @@ def print_runs(runs: list[Run]) -> None:
         "tasks#",
         "effects#",
         "in doubt#",
-        "zombies#",
-        "bounds",
+        "late effects#",
+        "in time",
         "seconds#",
     )
     rows = []
     for each in runs:
         told = each.document()
         missed = [bound for bound in each.bounds if not bound.met]
-        bounds = f"{len(each.bounds) - len(missed)} of {len(each.bounds)} met" if each.bounds else "-"
+        bounds = f"{len(each.bounds) - len(missed)} of {len(each.bounds)}" if each.bounds else "-"
         counts = (told["submitted"], told["effects"], told["suspects"], told["zombie_effects"])
         scenario = each.scenario
         rows.append((scenario.number, scenario.name, each.verdict, *counts, bounds, f"{each.wall_s:.1f}"))
     print_table(columns, rows)
+    note(f"\n{LEGEND}")
 
 
 # --- what the options say -----------------------------------------------------------------------------------------

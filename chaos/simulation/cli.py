@@ -23,6 +23,14 @@ if TYPE_CHECKING:
 SEEDS_MAX = 10_000_000
 JOBS_MAX = 256
 WORKERS_MAX = 1_000
+ABOUT_EFFECTS = (
+    "Tasks and effects differ on purpose: some tasks are cancelled, merged or never stored, or fail for good, and "
+    "some may run again. A seed fails if a task is lost, or wrongly takes effect twice."
+)
+ABOUT_DISKS = (
+    "Containers have no disks. They get the faults of Raft nodes, too, but a fault of a disk, a file or a voter at "
+    "most kills a container, cuts it off or slows it down."
+)
 
 
 def simulate(
@@ -174,6 +182,10 @@ def _seeds(seeds: Sequence[int], options: RunOptions, jobs: int, plant: str, qui
             f"{len(seeds):,} seeds, {len(failed)} failed; {tasks:,} tasks, {effects:,} effects; "
             f"{virtual_s:,.0f} s of virtual time in {wall_s:.1f} s ({rate:.1f} seeds/s)"
         )
+        if not quiet:
+            note(ABOUT_EFFECTS)
+        if not quiet and options.diskless:
+            note(ABOUT_DISKS)
     return FAILED if failed else DONE
 
 

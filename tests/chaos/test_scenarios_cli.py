@@ -14,9 +14,11 @@ from typing import Any
 
 import pytest
 
+from oncekeeper.chaos.cli import print_runs
 from oncekeeper.chaos.harness.waiting import eventually
 from oncekeeper.chaos.recording.events import History
 from oncekeeper.chaos.scenarios.catalog import CATALOG, chosen
+from oncekeeper.chaos.scenarios.run import Run
 from oncekeeper.chaos.strike_and_heal import Fault, Faults
 from oncekeeper.node.cluster.spawning import child_environment
 from tests.support.ctrl_c import listen_to_ctrl_c
@@ -41,6 +43,15 @@ def test_the_list_names_what_each_scenario_strikes_and_what_must_hold(tmp_path: 
     assert code == 0
     assert [each["name"] for each in told["scenarios"]] == list(CATALOG)
     assert all(each["strikes"] and each["holds"] for each in told["scenarios"])
+
+
+def test_the_table_of_runs_explains_the_columns_that_need_it(capsys: pytest.CaptureFixture[str]) -> None:
+    print_runs([Run(CATALOG["leader-killed"], seed=0)])
+    table, legend = capsys.readouterr()
+    columns = re.split(r"  +", table.splitlines()[0].strip())
+    explained = re.findall(r"^(\w[\w ]*):", legend, re.MULTILINE)
+    others = [each for each in columns if each not in explained]
+    assert others == ["scenario", "verdict", "tasks", "in doubt", "seconds"]
 
 
 def test_the_page_of_faults_has_every_number_once_and_every_scenario() -> None:

@@ -17,6 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from oncekeeper.chaos.invariants.positions import positions_never_go_back
+from oncekeeper.chaos.simulation.cli import ABOUT_DISKS, ABOUT_EFFECTS
 from oncekeeper.chaos.simulation.machines.node_log import _Writer
 from oncekeeper.chaos.simulation.mutants.plant import edit
 from oncekeeper.chaos.simulation.mutants.planted import BY_NAME
@@ -360,6 +361,11 @@ def test_a_run_prints_a_line_a_seed_and_one_json_document_when_asked(capsys):
     assert run(["simulate", "--seed", "1", "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert (document["seeds"], document["failed"]) == (1, [])
+
+
+def test_a_run_explains_its_numbers_and_the_faults_of_disks_that_containers_lack(capsys):
+    assert run(["simulate", "--seed", "0", "--diskless", "--fault", "disk full"]) == 0
+    assert capsys.readouterr().err.splitlines()[1:] == [ABOUT_EFFECTS, ABOUT_DISKS]
 
 
 @pytest.mark.parametrize(
