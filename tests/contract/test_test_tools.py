@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import shutil
@@ -223,6 +224,36 @@ def test_after_ctrl_c_nightly_waits_for_a_part_that_cleans_up_and_begins_no_othe
     """
     interrupted(program, tmp_path)
     assert sorted(os.listdir(tmp_path)) == ["began", "clean", "results", "slow.py"]
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "run_parts({'a': PART}, folder / 'results', folder, 1)",
+        "run_parts({'a': PART}, folder / 'results', folder, 1, only_compute=['a'])",
+        "search(iter([('a', PART)]), 60, Runner(folder / 'results', folder, 1), folder / 'kept')",
+    ],
+    ids=["nightly", "background", "search"],
+)
+@pytest.mark.parametrize("on_sigterm", ["SIG_DFL", "SIG_IGN"])
+def test_ctrl_c_also_ends_what_a_part_has_detached(tmp_path, start, on_sigterm):
+    (tmp_path / "daemon.py").write_text(
+        f"import fcntl, signal, time\nsignal.signal(signal.SIGTERM, signal.{on_sigterm})\n"
+        "lock = open('lock', 'w'); fcntl.flock(lock, fcntl.LOCK_EX); open('began', 'w'); time.sleep(20)"
+    )
+    program = f"""
+        import pathlib, sys
+        from tests.nightly import leftovers
+        from tests.nightly.runner import Runner, run_parts
+        from tests.nightly.search import search
+        leftovers.GRACE_S = 0.2
+        folder = pathlib.Path(sys.argv[1])
+        PART = "setsid --fork python daemon.py; exec sleep 60"
+        {start}
+    """
+    interrupted(program, tmp_path)
+    with (tmp_path / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # raises while the daemon lives
 
 
 @pytest.mark.parametrize("on_ctrl_c", ["default_int_handler", "SIG_IGN"])

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from oncekeeper.node.cluster.free_ports import PORTS_VARIABLE, port_range
+from tests.nightly.leftovers import end_marked, new_mark
 
 LINES_OF_A_FAILURE = 30
 JOBS = min((os.cpu_count() or 1) + 1, 8)
@@ -46,12 +47,15 @@ def chosen[T](commands: dict[str, T], starts: list[str]) -> dict[str, T]:
 
 
 class Runner:
-    """Runs commands in ``tree``, up to ``jobs`` at a time, and keeps their output in ``folder``."""
+    """Runs commands in ``tree``, up to ``jobs`` at a time, and keeps their output in ``folder``.
+
+    At the end of a ``with`` block, it ends all processes that the commands have left behind."""
 
     def __init__(self, folder: Path, tree: Path, jobs: int) -> None:
         self.jobs = jobs
         self._folder = folder
         self._tree = tree
+        self._mark = new_mark()
         self._printing = threading.Lock()
         self._background_pids: set[int] = set()
         """The shells of the commands that run in the background."""
@@ -61,6 +65,12 @@ class Runner:
         share = (after - first) // jobs
         for start in range(first, first + jobs * share, share):
             self._ports.put(f"{start}-{start + share - 1}")
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        end_marked(self._mark)
 
     def output_of(self, name: str) -> str:
         return (self._folder / f"{name}.log").read_text(errors="replace")
@@ -74,6 +84,7 @@ class Runner:
         ports = self._ports.get()
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         variables = os.environ | {"PATH": path, "NIGHTLY": str(self._folder), PORTS_VARIABLE: ports}
+        variables[self._mark] = "1"
         words = ["sh", "-c", LOWEST_PRIORITY, "sh", command] if in_background else ["sh", "-c", command]
         began = time.monotonic()
         with log.open("wb") as output:
@@ -137,7 +148,7 @@ def run_parts(
     computing = [name for name in together if name in only_compute]
     heavy_ones = [name for name in together if name in heavy]
     light_ones = [name for name in together if name not in only_compute and name not in heavy]
-    with ThreadPoolExecutor(runner.jobs) as pool:
+    with runner, ThreadPoolExecutor(runner.jobs) as pool:
         try:
             lanes = [pool.submit(run, computing, in_background=True) for _ in range(cores)]
             # Not in this thread: Ctrl-C would interrupt the wait, and we would exit before the part has ended.

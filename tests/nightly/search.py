@@ -56,7 +56,7 @@ def search(waiting: Iterator[tuple[str, str]], seconds: float, runner: Runner, k
         while not is_interrupted.is_set() and (round_ := next_round()):
             play(*round_)
 
-    with ThreadPoolExecutor(runner.jobs) as pool:
+    with runner, ThreadPoolExecutor(runner.jobs) as pool:
         try:
             for job in [pool.submit(keep_playing) for _ in range(runner.jobs)]:
                 job.result()
