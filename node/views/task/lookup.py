@@ -96,6 +96,7 @@ def _with_message(facts: Facts, batch: TaskBatch) -> Facts:
     return replace(
         facts,
         batch=batch,
+        is_missing=False,
         handler=batch.handler,
         queue=batch.queue,
         queues=facts.queues | {batch.queue},
@@ -161,7 +162,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_lin
     was_in_doubt = any(event.kind is EventKind.SUSPECTED for event in facts.events)
     return replace(
         facts,
-        is_missing=scan and facts.standing.state in ("suspect", "waiting") and not is_anywhere,
+        is_missing=scan and not is_anywhere and await _would_be_found(node, facts.standing.state),
         activities=tuple(each.activity for each in live if each.now),
         unreachable=tuple(sorted(silent | away)),
         faults=faults_of(silent),
@@ -185,6 +186,14 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_lin
         progress=progress,
         doubt_in_ms=_doubt_in_ms(node, task_id),
     )
+
+
+async def _would_be_found(node: NodeApi, state: str) -> bool:
+    """Whether a search of the log finds the message of a task in this state of the ledger, unless it is gone. A
+    dead letter is parked. A cancelled task is behind the committed position, where only an index looks."""
+    if state == "cancelled":
+        return await node.with_log(lambda log: log.costs.has_index)
+    return state in ("suspect", "waiting", "dead")
 
 
 async def basic_facts(

@@ -11,13 +11,14 @@ from collections.abc import Iterator
 
 from oncekeeper.dedup.ids import id_text
 from oncekeeper.dedup.suspects import WAS_MISSING
-from oncekeeper.node.history.model import Attempt, Ending, EventKind
+from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
 from oncekeeper.node.views.task.task_facts import Facts, closing, expired_unpulled, lacks_check, undue_ms
 from oncekeeper.node.views.task.why import (
     MISSING,
     NO_CONTAINER,
+    NO_RETRY,
     PULLED_CHECK,
     because,
     by_whom,
@@ -117,9 +118,7 @@ def _executed(facts: Facts) -> Iterator[str]:
         if event is None:
             yield "No node has a record of the run, so its result is not known."
             return
-        who = _DECIDED_BY.get(event.by) or event.by.removeprefix("human:")
-        if event.by == "testimony" and any(is_worker(each.node) for each in facts.events[-2:]):
-            who = "the worker's records"
+        who = _decider(facts, event)
         reason = f": {first_line(event.reason)}" if event.reason and event.by.startswith("human:") else ""
         yield f"It was in doubt, and {who} decided{_ago(facts, event.at_ms)} that it counts as executed{reason}."
         return
@@ -222,6 +221,8 @@ def _dead(facts: Facts) -> Iterator[str]:
     elif facts.key.startswith(LETTER_KEY):
         run = run_in(facts.key, "")
         yield f"It stands for run {run}. To see how that can go on, or be given up: oncekeeper workflow show {run}"
+    elif facts.is_missing:
+        yield f"{NO_RETRY} To run it again, submit it under a new key. Then: oncekeeper task close {name}"
     elif facts.parked == "dead" and not facts.handler:
         yield f"It cannot be retried. When you have seen to it: oncekeeper task close {name}"
     elif facts.value is not None and facts.value.holds:
@@ -251,7 +252,9 @@ def _cancelled(facts: Facts) -> Iterator[str]:
     yield ""
     if at_ms or facts.standing.by:
         yield f"It was cancelled{_ago(facts, at_ms)}{by_whom(facts.standing.by)}."
-    if not run_of_step(facts.key):
+    if facts.is_missing:
+        yield NO_RETRY
+    elif not run_of_step(facts.key):
         yield f"To run it after all: oncekeeper task retry {id_text(facts.id)}"
 
 
@@ -316,12 +319,44 @@ def _last(facts: Facts, *endings: Ending) -> Attempt | None:
 
 
 def _failure(facts: Facts) -> str:
-    """Returns a sentence about the last attempt that did not succeed; "" if there was none."""
+    """Returns a line about the last attempt that did not succeed; "" if there was none."""
     failed = _last(facts, Ending.RETRY, Ending.DEAD, Ending.DOUBT)
+    freed = next((each for each in reversed(facts.events) if _lets_run_again(each)), None)
+    if freed is not None and (failed is None or failed.fence < freed.fence):
+        # A node that dies leaves no record of its attempt, so only the ledger's decisions tell of it.
+        return f"{_loss(facts, freed.fence)} {_freeing(facts, freed)}"
     if failed is None:
         return ""
     how = "had no clear end" if failed.ending is Ending.DOUBT and not has_raised(failed) else "failed"
-    return f"Attempt {failed.attempt} {how}{_ago(facts, failed.ended_ms)}: {first_line(failed.error)}."
+    told = f"Attempt {failed.attempt} {how}{_ago(facts, failed.ended_ms)}: {first_line(failed.error)}."
+    return f"{told} {_freeing(facts, freed)}" if freed is not None and freed.fence == failed.fence else told
+
+
+def _lets_run_again(event: RecordedEvent) -> bool:
+    return event.kind is EventKind.RESOLVED and event.what == "not executed" and event.by != "policy:skip"
+
+
+def _loss(facts: Facts, fence: int) -> str:
+    """Says why the attempt with this fence came into doubt."""
+    lost = next((e for e in facts.events if e.kind is EventKind.SUSPECTED and e.fence == fence), None)
+    if lost is not None and facts.recovery[0] < lost.index <= facts.recovery[1]:
+        return "It was in doubt, because the cluster was restored."
+    if lost is not None and lost.what in _LOST:
+        return begun(_LOST[lost.what].format(named(lost.node)))
+    return "It was in doubt."
+
+
+def _freeing(facts: Facts, freed: RecordedEvent) -> str:
+    if freed.by == "policy:rerun":
+        return 'It may have taken effect then, and on_doubt="rerun" let it run again.'
+    return f"Then {_decider(facts, freed)} decided that it had not taken effect."
+
+
+def _decider(facts: Facts, resolved: RecordedEvent) -> str:
+    of_attempt = (each for each in facts.events if each.fence == resolved.fence)
+    if resolved.by == "testimony" and any(is_worker(each.node) for each in of_attempt):
+        return "the worker's records"
+    return _DECIDED_BY.get(resolved.by) or resolved.by.removeprefix("human:")
 
 
 def _stuck(facts: Facts) -> str:

@@ -82,7 +82,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     places: tuple[LogEntryRef, ...] = ()
     parked: str = ""  # "dead" or "suspect" if its message is parked; ``parked_reason`` says why
     parked_reason: str = ""
-    # It is in doubt or waits for another attempt, but neither the log nor a node has its message.
+    # It is in doubt, waits for another attempt, or is dead or cancelled, but neither the log nor a node has its
+    # message.
     is_missing: bool = False
     attempts: tuple[Attempt, ...] = ()
     events: tuple[RecordedEvent, ...] = ()

@@ -54,6 +54,7 @@ PULLED_CHECK = (
 )
 NO_CONTAINER = "No container runs or answers, so no task starts until one does."
 MISSING = "The task log lacks it, so it can run only if you submit it again with its key."
+NO_RETRY = "The task log does not have its message, so it cannot be retried."
 _AFTER_CLOSING = "That one will never run, so cancel this one."
 _AFTER_EXPIRY = "A retry would expire, too: cancel the tasks that wait, and submit them anew."
 _FREED = {
@@ -329,11 +330,14 @@ def _now(facts: Facts) -> Iterable[str]:
             since = (
                 f" after attempt {now.attempt}" if now.state == "dead" else ", long forgotten by the ledger"
             )
-            yield f"It is a dead letter{reason}{since}: only a manual retry runs it again."
+            remedy = f". {NO_RETRY}" if facts.is_missing else ": only a manual retry runs it again."
+            yield f"It is a dead letter{reason}{since}{remedy}"
         case ShownState.CANCELLED if closing(facts):
             yield "It was a dead letter, and is closed: it counts as cancelled, and cannot be retried."
         case ShownState.CANCELLED if now.by == EXPIRED:
             yield f"It is cancelled by {EXPIRED}. A retry would expire, too: submit it anew."
+        case ShownState.CANCELLED if facts.is_missing:
+            yield f"It is cancelled{by_whom(now.by)}. {NO_RETRY}"
         case ShownState.CANCELLED:
             yield f"It is cancelled{by_whom(now.by)}: it will not start any more, unless it is retried by hand."
         case ShownState.DELAYED:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from oncekeeper.context import TaskProgress
-from oncekeeper.node.history.model import Ending, EventKind
+from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import TaskActivity
 from oncekeeper.node.views.task.state import Reason
 from oncekeeper.node.views.task.summary import summary
@@ -88,6 +88,30 @@ def test_the_state_comes_first_and_then_the_cause_and_the_remedy(answer: str) ->
     given, rest = SHORT[answer]
     lines = summary(msgspec.structs.replace(given, now_ms=T0 + 600_000))
     assert lines == [f"Task 17 (shop.charge) is {answer}.", *rest]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "by", "told"),
+    [
+        ((), "check", "Node n1 was restarted while it had the task. Then the handler's check decided that it had "
+         "not taken effect."),
+        ((), "human:ana", "Node n1 was restarted while it had the task. Then ana decided that it had not taken "
+         "effect."),
+        ((), "policy:rerun", "Node n1 was restarted while it had the task. It may have taken effect then, and "
+         'on_doubt="rerun" let it run again.'),
+        ((attempt(1, "n1", 311, Ending.DOUBT, error="the worker died"),), "check",
+         "Attempt 1 had no clear end: the worker died. Then the handler's check decided that it had not taken "
+         "effect."),
+        ((attempt(2, "n1", 340, Ending.RETRY, error="OSError"),), "check", "Attempt 2 failed: OSError."),
+    ],
+)  # fmt: skip
+def test_an_executed_task_tells_of_an_earlier_doubt(earlier: tuple[Attempt, ...], by: str, told: str) -> None:
+    events = (
+        event(320, EventKind.SUSPECTED, fence=311, node="n1", what="replaced"),
+        event(330, EventKind.RESOLVED, fence=311, what="not executed", by=by),
+    )
+    attempts = (*earlier, attempt(3, "n2", 350, Ending.DONE))
+    assert summary(facts("executed", TaskState("executed"), attempts=attempts, events=events))[1:] == [told]
 
 
 @pytest.mark.parametrize("name", CASES)
