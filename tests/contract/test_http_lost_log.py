@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
+from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import TaskId, id_text, ids_of, keyed_id
 from oncekeeper.log.port import ParkedTask
 from oncekeeper.message.times import wall_ms
 from oncekeeper.message.wire import encode_task
 from oncekeeper.node.history.model import Attempt, Ending
-from oncekeeper.raft.ledger.commands import AllocateIds, Cancel, DoubtRuns, RaiseVersion, Result
+from oncekeeper.raft.ledger.commands import (
+    AllocateIds,
+    Cancel,
+    DoubtRuns,
+    RaiseVersion,
+    Result,
+    Settle,
+    Settlement,
+)
 from oncekeeper.raft.ledger.versions import NEWEST
 from tests.support.http_node import NOW_MS, Caller, FakeNode, one
 
@@ -110,6 +121,72 @@ async def test_a_retry_without_a_message_is_listed_as_waiting(
     for task_id in (1, *KEYED):
         end(node, session, task_id, Result.RETRY, Ending.RETRY)
     node.apply(DoubtRuns(wall_ms()))
-    lost = sorted(map(id_text, KEYED))
+    lost = [*map(id_text, sorted(KEYED))]
     assert await listed(call, "state=waiting", limit) == ["1", "2", *lost]
     assert await listed(call, "state=waiting&handler=shop.mail", limit) == lost
+
+
+@pytest.mark.parametrize("state", ["dead", "cancelled"])
+async def test_a_retry_is_advised_only_if_the_log_has_the_task(
+    node: FakeNode, call: Caller, state: str
+) -> None:
+    session = join_newest(node)
+    await call.post("/v1/tasks", TASK)
+    for task_id in (1, KEYED[0]):
+        if state == "dead":
+            end(node, session, task_id, Result.DEAD, Ending.DEAD)
+        else:
+            node.apply(Cancel(ids_of([task_id]), "ann"))
+    for name, can_be_retried in (("1", True), (id_text(KEYED[0]), False)):
+        shown = (await call.get(f"/v1/tasks/{name}?ended=1")).body["summary"]
+        story = (await call.get(f"/v1/tasks/{name}/why")).body["story"]
+        assert (f"oncekeeper task retry {name}" in shown[-1]) == can_be_retried
+        assert ["cannot be retried" in each[-1] for each in (shown, story)] == [not can_be_retried] * 2
+        assert (await call.post(f"/v1/tasks/{name}/retry")).status == (200 if can_be_retried else 409)
+
+
+@pytest.mark.parametrize("has_index", [True, False])
+@pytest.mark.parametrize(("limit", "bound"), [(1, 2), (2, 1), (50, 2), (50, 2000)])
+async def test_the_lists_have_each_open_task_that_the_status_counts(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch, limit: int, bound: int, has_index: bool
+) -> None:
+    monkeypatch.setattr("oncekeeper.node.views.search.search_lost.LOOKED_AT", bound)
+    monkeypatch.setattr("oncekeeper.node.views.search.search_lost.SORTED_AT_ONCE", bound)
+    if not has_index:
+        monkeypatch.setattr(node.log, "costs", replace(node.log.costs, has_index=False))
+    session = join_newest(node)
+    await call.post("/v1/tasks", {"tasks": [TASK] * 3})
+    node.apply(AllocateIds(6))
+    first = node.ledger.counts().allocated - 5
+    due = [first, first + 1, KEYED[0]]
+    later = [first + 2, first + 3, KEYED[1]]
+    running = [first + 4, first + 5, KEYED[2]]
+    node.settle(session, ids_of([1, *due]), Result.RETRY)
+    node.settle(session, ids_of([2, *later]), Result.RETRY, delay_ms=3_600_000)
+    node.claim(session, ids_of([3, *running]))
+    node.apply(DoubtRuns(wall_ms()))
+    expected = {"waiting": [1, *due], "delayed": [2, *later], "running": [3, *running]}
+    for state, ids in expected.items():
+        assert await listed(call, f"state={state}", limit) == [*map(id_text, ids)]
+    assert await listed(call, "state=retrying", limit) == [*map(id_text, expected["delayed"])]
+    counts = (await call.get("/v1/status")).body["tasks"]
+    assert {state: counts[state] for state in expected} == dict.fromkeys(expected, 4)
+
+
+async def test_a_task_that_ends_while_it_is_looked_for_is_not_taken_for_lost(
+    node: FakeNode, call: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another node has run it, and has moved the position past it. This node's ledger learns that only later."""
+    session = join_newest(node)
+    await call.post("/v1/tasks", TASK)
+    fence = node.claim(session, one(1))
+    node.apply(DoubtRuns(wall_ms()))
+    node.log.commit(node.log.ends())
+    barriers = itertools.count()
+
+    async def catch_up(timeout_ms: int) -> None:
+        if next(barriers) == 1:
+            node.apply(Settle(session, (Settlement(fence, one(1), Result.DONE),)))
+
+    monkeypatch.setattr(node, "barrier", catch_up)
+    assert await listed(call, "state=running") == []

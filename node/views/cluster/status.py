@@ -46,6 +46,7 @@ from oncekeeper.node.views.cluster.node_rows import NodeRow, node_row
 from oncekeeper.node.views.cluster.workers import WorkersSummary, has_remote_workers, summary_of, worker_rows
 from oncekeeper.node.views.counts.backlog import count_backlog
 from oncekeeper.node.views.counts.open_tasks import (
+    COUNTED_MAX,
     OpenTasks,
     Positions,
     backlogs,
@@ -53,6 +54,7 @@ from oncekeeper.node.views.counts.open_tasks import (
     positions_of,
     total,
 )
+from oncekeeper.node.views.task.lost_tasks import count_not_due, has_gone_back
 from oncekeeper.node.views.task.served_queues import unserved_queues
 from oncekeeper.node.views.task.texts import StateName
 
@@ -203,6 +205,13 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
     # These tasks may run again, but no partition has them yet: they are parked,
     # and will be appended to the log again.
     parked = max(0, counts.retrying - whole.waiting - whole.delayed)
+    running = whole.running
+    lost_delayed = 0
+    if has_gone_back(node.ledger):
+        # The log may lack tasks that run or are not due. Only the ledger counts those.
+        running = max(running, counts.claimed)
+        if parked and counts.retrying + counts.suspect <= COUNTED_MAX:
+            lost_delayed = min(parked, max(0, count_not_due(node.ledger) - whole.delayed))
     needing_container = 0
     if stands_in and has_log:
         backlog = await count_backlog(node, has_leader=False)
@@ -216,9 +225,9 @@ async def cluster_status(node: NodeApi) -> StatusAnswer:
     ledger_ms = node.ledger.time_at(wall_ms())
     return StatusAnswer(
         tasks={
-            "waiting": whole.waiting + parked, "delayed": whole.delayed, "running": whole.running,
-            "suspect": counts.suspect, "executed": counts.executed - counts.spared, "dead": counts.dead,
-            "cancelled": counts.cancelled,
+            "waiting": whole.waiting + parked - lost_delayed, "delayed": whole.delayed + lost_delayed,
+            "running": running, "suspect": counts.suspect, "executed": counts.executed - counts.spared,
+            "dead": counts.dead, "cancelled": counts.cancelled,
         },
         held=counts.held, idle=quiet, fresh=is_fresh, applied_index=need_index,
         nodes=[] if stands_in else [node_row(report) for report in sorted(reports, key=lambda each: each.node)],

@@ -25,9 +25,8 @@ from oncekeeper.node.views.search.search_arguments import add_arguments
 from oncekeeper.node.views.search.search_dead import of_dead
 from oncekeeper.node.views.search.search_decided import of_cancelled
 from oncekeeper.node.views.search.search_history import PagePath, of_files_first, of_history
-from oncekeeper.node.views.search.search_lost import of_waiting
+from oncekeeper.node.views.search.search_lost import of_open
 from oncekeeper.node.views.search.search_text import TextSearch
-from oncekeeper.node.views.search.search_waiting import of_store_and_log
 from oncekeeper.node.views.search.suspects import find_suspects
 from oncekeeper.node.views.search.wanted_tasks import Found, TaskRow, TasksAnswer, WantedTasks
 from oncekeeper.node.views.task.inquiry import Inquiry
@@ -59,10 +58,8 @@ async def search(node: NodeApi, wanted: WantedTasks, path: PagePath) -> TasksAns
         rows, following = await of_dead(inquiry, wanted)
     elif wanted.state == "cancelled":
         rows, following = await of_cancelled(inquiry, wanted)
-    elif wanted.state == "waiting":
-        rows, following = await of_waiting(inquiry, wanted)
     else:
-        rows, following = await of_store_and_log(inquiry, wanted)
+        rows, following = await of_open(inquiry, wanted)
     for row in rows:
         row.state_name = row.state_name or state_name(row.state)
     if wanted.arguments:

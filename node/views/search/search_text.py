@@ -20,7 +20,6 @@ from oncekeeper.node.api import NodeApi
 from oncekeeper.node.fan_out import faults_of
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent, TaskFilter
 from oncekeeper.node.views.search.search_arguments import add_arguments, show_arguments
-from oncekeeper.node.views.search.search_lost import has_gone_back
 from oncekeeper.node.views.search.search_scan import DELAYED, Hit, MessageScan, ScanCursor, first_cursor
 from oncekeeper.node.views.search.search_terms import Terms
 from oncekeeper.node.views.search.wanted_tasks import Searched, TaskRow, TasksAnswer, WantedTasks, task_row
@@ -28,6 +27,7 @@ from oncekeeper.node.views.task.attempts import doubt_of, last_failure
 from oncekeeper.node.views.task.current_states import current_statuses
 from oncekeeper.node.views.task.dependencies import Dependencies
 from oncekeeper.node.views.task.inquiry import Inquiry
+from oncekeeper.node.views.task.lost_tasks import has_gone_back
 from oncekeeper.node.views.task.served_queues import declared_queues
 from oncekeeper.node.views.task.state import (
     Reason,

@@ -152,7 +152,7 @@ class _Lister:
         return entries, None if following is None else following.after
 
     async def _of_log(self, start: Cursor, limit: int) -> Found:
-        entries, following = await self._node.with_log(partial(_read_log, start))
+        entries, following = await self._node.with_log(partial(read_partitions, start))
         matches = await self._matches(entries, limit + 1)
         if len(matches) > limit:
             following = "{}.{}".format(*matches.pop().position)
@@ -256,7 +256,7 @@ def _read_permits(
     return decoded(fetch_heads(log.delays, rows)), some[-1] if len(some) == rows_max else None
 
 
-def _read_log(start: Cursor, log: TaskLog) -> tuple[list[Entry], str | None]:
+def read_partitions(start: Cursor, log: TaskLog) -> tuple[list[Entry], str | None]:
     """Reads from ``start`` on, which is a partition and an offset. Returns the tasks above the committed positions
     that the store does not have, and where the next page begins."""
     found: list[Entry] = []
