@@ -16,7 +16,6 @@ import math
 import os
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from typing import Final
@@ -29,6 +28,7 @@ from oncekeeper.errors import InvalidHandler, Refused
 from oncekeeper.host.background import lasting_thread
 from oncekeeper.raised.reading import one_line
 from oncekeeper.runs.chunks import PATH, SENT_STEPS_MAX, SentItems, StreamPosition
+from oncekeeper.runs.unsent_items import UnsentItems
 from oncekeeper.submits.owned_writes import OUTAGE_S
 from oncekeeper.submits.patience import blocks_loop
 from oncekeeper.text.cutting import cut
@@ -43,13 +43,11 @@ UNSENT_BYTES_MAX: Final = 8 << 20
 """With more of them, ``emit`` waits until half of that is left."""
 STALL_S: Final = 1.0
 """If a step waits for so long without an answer, the cluster is slow or away. The wait then no longer counts toward
-the step's time limit."""
+the step's time limit. On an event loop ``emit`` stops waiting instead, because it would block other tasks until
+their time is up."""
 EXCUSED_S: Final = OUTAGE_S
-"""In ``emit``, that holds only for stalls that begin within so long of the attempt's first one. A slow cluster
-stalls at each request, so a step that emits without end would never reach its time limit."""
-STALLED_BYTES_MAX: Final = 64 << 20
-"""On an event loop, ``emit`` then stops waiting, because it would block other tasks until their time is up. If
-more than this is unsent, the stream ends there."""
+"""``emit`` extends the time limit only for stalls that begin within so long of the attempt's first one.
+A slow cluster stalls at each request, so a step that emits without end would never reach its time limit."""
 _TROUBLE_CHARS_MAX: Final = 200
 _POSITION_S: Final = 5.0  # the node would have to read all chunks since an older position
 _AGAIN_S: Final = 0.2
@@ -66,8 +64,9 @@ class StepItems:
         self.queue = task.queue
         self.fence = task.fence
         self.name = f"step {task.handler} ({task.id_text})"
-        self.unsent: deque[bytes] = deque()
-        self.unsent_bytes = 0
+        self.unsent = UnsentItems()
+        self.taken = 0
+        """How many items are unsent or stored."""
         self.stored = 0
         self.position: StreamPosition | None = None
         self.position_until_s = math.inf
@@ -102,21 +101,22 @@ class StepItems:
             )
         sender = sender_of(self._host)
         sender.add(self, text)
-        if self.unsent_bytes > UNSENT_BYTES_MAX and sender.hurry(self):
+        if self.unsent.size > UNSENT_BYTES_MAX and sender.hurry(self):
             self._slow_down(task, sender)
 
     def _slow_down(self, task: CurrentTask, sender: ItemSender) -> None:
-        while self.unsent and self.unsent_bytes > UNSENT_BYTES_MAX // 2:
+        bytes_max = UNSENT_BYTES_MAX // 2
+        if blocks_loop():  # to send all that an outage has left could block it for minutes
+            bytes_max = max(bytes_max, self.unsent.size - bytes_max)
+        while self.unsent and self.unsent.size > bytes_max:
             since_s = self.waits_since_s
             if time.monotonic() - since_s > STALL_S:
                 if blocks_loop():
-                    if self.unsent_bytes > STALLED_BYTES_MAX:
-                        sender.cut_off(self)
                     return
                 self._first_stall_s = min(self._first_stall_s, since_s)
                 if since_s < self._first_stall_s + EXCUSED_S:
                     task.extend(task.ttr_ms / 1000)
-            sender.wait_a_moment(self, UNSENT_BYTES_MAX // 2)
+            sender.wait_a_moment(self, bytes_max)
 
     def end_after(self, count: int, why: str) -> None:
         _log.warning("the stream of %s ends after %d items: %s", self.name, count, why)
@@ -184,8 +184,14 @@ class ItemSender:
         with self._lock:
             if items.is_closed:
                 return
-            items.unsent_bytes += len(text)
-            items.unsent.append(text)
+            try:
+                items.unsent.append(text)
+            except OSError as error:
+                items.end_after(
+                    items.taken, f"too many are unsent, and no temporary file takes them: {error}"
+                )
+                return
+            items.taken += 1
             if not self._waiting:
                 self._changed.notify_all()
             self._waiting[items] = None
@@ -207,19 +213,11 @@ class ItemSender:
                 items.is_closed = True
                 items.must_tell_end = not is_stopped
 
-    def cut_off(self, items: StepItems) -> None:
-        """Takes no further items, but still sends those that it has."""
-        with self._lock:
-            if not items.is_closed:
-                items.end_after(
-                    items.stored + len(items.unsent), "too many are unsent, and a coroutine cannot wait"
-                )
-
     def wait_a_moment(self, items: StepItems, bytes_max: int) -> None:
         """Waits for the next answer, if more than ``bytes_max`` or the step's end are unsent. A wait without an end
         could not be interrupted at a time limit."""
         with self._lock:
-            if items.must_tell_end or (items.unsent and items.unsent_bytes > bytes_max):
+            if items.must_tell_end or (items.unsent and items.unsent.size > bytes_max):
                 self._changed.wait(_AGAIN_S)
 
     def _run(self) -> None:
@@ -264,12 +262,13 @@ class ItemSender:
                 items.position = None
             items.position_until_s = math.inf
             values: list[msgspec.Raw] = []
-            for text in items.unsent if items.position else ():
+            for text in items.unsent.in_memory if items.position else ():
                 if size + len(text) > REQUEST_BYTES and (sent or values):
                     break
                 values.append(msgspec.Raw(text))
                 size += len(text) + 1
-            is_last = items.must_tell_end and items.position is not None and len(values) == len(items.unsent)
+            has_all = len(values) == len(items.unsent.in_memory) and not items.unsent.has_file
+            is_last = items.must_tell_end and items.position is not None and has_all
             if values or is_last or items.position is None:
                 sent[items] = SentItems(
                     items.key, items.queue, items.fence, items.position, items.stored, values, is_last
@@ -284,14 +283,17 @@ class ItemSender:
         items.position = position
         items.position_until_s = time.monotonic() + _POSITION_S if count else math.inf
         items.stored += count
-        for _ in range(count):
-            items.unsent_bytes -= len(items.unsent.popleft())
+        try:
+            items.unsent.remove_first(count)
+        except OSError as error:
+            self._drop(items, f"the temporary file of the further ones cannot be read: {error}")
+            return
         if part.is_last:
             items.must_tell_end = False
         del self._waiting[items]
         if items.is_pending:
             self._waiting[items] = None
-        is_slowed = items.waits_since_s < math.inf and items.unsent_bytes > UNSENT_BYTES_MAX // 2
+        is_slowed = items.waits_since_s < math.inf and items.unsent.size > UNSENT_BYTES_MAX // 2
         items.waits_since_s = time.monotonic() if items.is_closed or is_slowed else math.inf
 
     def _failed(self, sent: dict[StepItems, SentItems], error: Exception) -> None:
@@ -320,7 +322,6 @@ class ItemSender:
         """Later items are dropped, too. So readers never get a stream with a hole."""
         items.end_after(items.stored, why)
         items.unsent.clear()
-        items.unsent_bytes = 0
         del self._waiting[items]
 
 

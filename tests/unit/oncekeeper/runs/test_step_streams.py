@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -30,7 +31,7 @@ from oncekeeper.context import CurrentTask, enter
 from oncekeeper.log.run_port import HistoryRecord
 from oncekeeper.node.operations import store_items
 from oncekeeper.node.views.runs import streams
-from oncekeeper.runs import item_sender
+from oncekeeper.runs import item_sender, unsent_items
 from oncekeeper.runs.chunks import SentItems, StreamPosition, first_missing
 from oncekeeper.runs.item_sender import ItemSender, StepItems
 from oncekeeper.worker import storing_threads
@@ -225,11 +226,14 @@ def test_a_step_that_has_ended_keeps_its_items_through_an_outage_of_an_hour(app,
     assert told(talk.submit()) == [("a", True), ("b", False)]
 
 
-@pytest.mark.parametrize("count", [5, 20])
-def test_readers_are_told_where_a_coroutine_has_cut_its_stream(app, monkeypatch, count):
+@pytest.mark.parametrize("has_disk", [True, False])
+def test_a_coroutine_keeps_its_items_through_an_outage_or_readers_are_told(
+    app, monkeypatch, tmp_path, has_disk
+):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if has_disk else tmp_path / "missing"))
     monkeypatch.setattr(item_sender, "REQUEST_BYTES", 4)
     monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 2)
-    monkeypatch.setattr(item_sender, "STALLED_BYTES_MAX", 6)
+    monkeypatch.setattr(unsent_items, "MEMORY_BYTES_MAX", 6)
     monkeypatch.setattr(item_sender, "STALL_S", 0)
     is_back = threading.Event()
     store = hosts[-1].item_sender._send
@@ -243,7 +247,7 @@ def test_readers_are_told_where_a_coroutine_has_cut_its_stream(app, monkeypatch,
 
     @app.task(on_doubt="rerun")
     async def say() -> None:
-        for number in range(count):
+        for number in range(20):
             emit(number)
         is_back.set()
 
@@ -252,7 +256,9 @@ def test_readers_are_told_where_a_coroutine_has_cut_its_stream(app, monkeypatch,
         say.submit().result()
 
     read = [(item.value, item.is_cut) for item in talk.submit().stream()]
-    assert read == [(number, False) for number in range(min(count, 7))] + [(None, True)] * (count > 7)
+    assert read == [(number, False) for number in range(20 if has_disk else 7)] + [(None, True)] * (
+        not has_disk
+    )
 
 
 @pytest.mark.nightly
@@ -357,14 +363,12 @@ def test_steps_share_requests_and_wait_if_too_much_is_unsent(monkeypatch):
     assert max(requests) <= 4 * 2_004
 
 
-@pytest.mark.parametrize(
-    ("is_on_loop", "bytes_max", "kept"), [(False, 50, 100), (True, 500, 100), (True, 50, 31)]
-)
-def test_emit_outlasts_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loop, bytes_max, kept):
+@pytest.mark.parametrize(("is_on_loop", "bytes_max"), [(False, 50), (True, 500), (True, 50)])
+def test_emit_outlasts_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loop, bytes_max):
     """The outage ends when the step gets more time, which it needs only if it waits; or else at its end."""
     monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 10)
     monkeypatch.setattr(item_sender, "STALL_S", 0)
-    monkeypatch.setattr(item_sender, "STALLED_BYTES_MAX", bytes_max)
+    monkeypatch.setattr(unsent_items, "MEMORY_BYTES_MAX", bytes_max)
     is_back = threading.Event()
     monkeypatch.setattr(CurrentTask, "extend", lambda *_: is_back.set())
     stored = []
@@ -388,8 +392,24 @@ def test_emit_outlasts_an_outage_and_blocks_no_event_loop(monkeypatch, is_on_loo
     has_waited = asyncio.run(coroutine()) if is_on_loop else step()
     items.close()
     items.wait(task)
-    assert (has_waited, stored) == (not is_on_loop, [*range(kept)])
-    assert (f"ends after {kept} items" in items.loss) == (kept < 100)
+    assert (has_waited, stored, items.loss) == (not is_on_loop, [*range(100)], "")
+
+
+def test_after_an_outage_a_coroutine_waits_for_only_some_of_its_items_at_a_time(monkeypatch):
+    monkeypatch.setattr(item_sender, "UNSENT_BYTES_MAX", 10)
+    monkeypatch.setattr(item_sender, "REQUEST_BYTES", 2)
+    monkeypatch.setattr(item_sender, "STALL_S", 3600)
+    monkeypatch.setattr(item_sender, "lasting_thread", mock.Mock())
+    monkeypatch.setattr(ItemSender, "wait_a_moment", lambda sender, *_: sender._send_some())
+    ((task, items),) = steps_of(lambda sent: [StreamPosition(0, 0)] * len(sent), 1)
+    for _ in range(1_000):
+        items._host.item_sender.add(items, b"1")
+
+    async def step():
+        items.emit(task, b"1")
+
+    asyncio.run(step())
+    assert items.stored == 5
 
 
 def test_a_step_goes_on_without_its_items_if_a_node_refuses_them(caplog):
