@@ -86,13 +86,14 @@ def merged_tasks_end_with_the_task_that_stands_for_them(history: History) -> lis
     before. It is cancelled only in an entry in which the other one dies or is cancelled."""
     wrong = []
     known = lives(history)
-    merged = {(each.index, each.id) for each in history.decisions if isinstance(each, h.Merged)}
+    merged = {(each.index, each.into) for each in history.decisions if isinstance(each, h.Merged)}
     for each in history.decisions:
         if not isinstance(each, h.MergeEnded):
             continue
         fits = (LifeStage.EXECUTED,) if each.is_executed else (LifeStage.DEAD, LifeStage.CANCELLED)
         before, *standings = (known.get(each.into) or TaskLife(each.into)).at(each.index)
-        if (each.index, each.id) in merged:  # a debounced task may be merged into one that has ended long ago
+        # A debounced task may be merged into one that has ended long ago, and brings along those that it stood for.
+        if (each.index, each.into) in merged:
             standings.append(before)
         if not any(standing.state in fits for standing in standings):
             what = "executed" if each.is_executed else "cancelled"
