@@ -35,7 +35,7 @@ async def approve(chat: uuid.UUID, turn: int, is_approved: Annotated[bool, Body(
 @site.get("/chats/{chat}/events")
 def events(chat: uuid.UUID, last_event_id: Annotated[str, Header()] = "") -> StreamingResponse:
     async def follow() -> AsyncIterator[str]:
-        async for item in assist.run(key=str(chat)).stream_async(after=last_event_id):
+        async for item in assist.run(key=str(chat)).stream_async(after=last_event_id, notices=True):
             value = {"text": "[some text may be missing]"} if item.is_cut else item.value
             data = {**value, "step": item.step, "is_first": item.is_first}
             yield f"id: {item.cursor}\ndata: {json.dumps(data)}\n\n"

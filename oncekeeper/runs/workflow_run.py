@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, overload
+from typing import Any, Generic, Literal, NamedTuple, TypeVar, overload
 
 import msgspec
 
@@ -78,8 +78,8 @@ class StreamItem(_Item[T]):
     If a step has emitted it, ``step`` is the id of that step, and ``is_first`` marks the first item of an attempt.
     Then drop all earlier items of that step, because it runs again.
 
-    With ``is_cut`` it is no item, and its ``value`` is None, whatever type you have asked for. It says that
-    ``step`` may lack its last items, for example because its worker has died."""
+    With ``is_cut`` it is a notice that ``step`` may lack its last items, for example because its worker has died.
+    Its ``value`` is None. You get notices only if you ask for them, by ``notices=True``."""
 
     step: str = ""
     is_first: bool = False
@@ -284,35 +284,64 @@ class WorkflowRun[R]:
         return await in_thread(lambda: self.value(name, kind))
 
     @overload
-    def stream(self, *, after: str = "") -> Iterator[StreamItem[Any]]: ...
+    def stream(self, *, after: str = "", notices: bool = False) -> Iterator[StreamItem[Any]]: ...
     @overload
-    def stream(self, kind: type[T], *, after: str = "") -> Iterator[StreamItem[T]]: ...
-    def stream(self, kind: Any = Any, *, after: str = "") -> Iterator[StreamItem[Any]]:
+    def stream(
+        self, kind: type[T], *, after: str = "", notices: Literal[False] = False
+    ) -> Iterator[StreamItem[T]]: ...
+    @overload
+    def stream(self, kind: type[T], *, after: str = "", notices: bool) -> Iterator[StreamItem[T | None]]: ...
+    def stream(self, kind: Any = Any, *, after: str = "", notices: bool = False) -> Iterator[StreamItem[Any]]:
         """Yields each item that the run and its steps emit, once and in order, from the first or behind the cursor
         ``after``. It waits for more until the run has ended or failed. If a step's last items may be missing, it
-        yields a notice in their place, which has ``is_cut`` and no value. See docs/reference/workflows.md."""
+        logs a warning. With ``notices=True`` it yields a notice instead, which has ``is_cut`` and no value. See
+        docs/reference/workflows.md."""
         convert = converter(kind)
         answer = {"next": after, "is_over": False}
         while not (answer["is_over"] or answer.get("is_idle")):
             answer = self._patiently("stream", math.inf, after=str(answer["next"]))
-            yield from _items_in(answer, convert)
+            yield from self._items_in(answer, convert, notices)
 
     @overload
-    def stream_async(self, *, after: str = "") -> AsyncIterator[StreamItem[Any]]: ...
+    def stream_async(self, *, after: str = "", notices: bool = False) -> AsyncIterator[StreamItem[Any]]: ...
     @overload
-    def stream_async(self, kind: type[T], *, after: str = "") -> AsyncIterator[StreamItem[T]]: ...
-    async def stream_async(self, kind: Any = Any, *, after: str = "") -> AsyncIterator[StreamItem[Any]]:
+    def stream_async(
+        self, kind: type[T], *, after: str = "", notices: Literal[False] = False
+    ) -> AsyncIterator[StreamItem[T]]: ...
+    @overload
+    def stream_async(
+        self, kind: type[T], *, after: str = "", notices: bool
+    ) -> AsyncIterator[StreamItem[T | None]]: ...
+    async def stream_async(
+        self, kind: Any = Any, *, after: str = "", notices: bool = False
+    ) -> AsyncIterator[StreamItem[Any]]:
         convert = converter(kind)
         pauses = _Pauses(self._messages.app.client)
         while True:
             answer, has_waited = await self._next_items(after, pauses.may_wait)
-            for item in _items_in(answer, convert):
+            for item in self._items_in(answer, convert, notices):
                 yield item
             if answer["is_over"] or answer.get("is_idle"):
                 return
             after = answer["next"]
             if not has_waited:
                 await pauses.sleep(has_news=bool(answer["items"]))
+
+    def _items_in(
+        self, answer: dict[str, Any], convert: Callable[[Any], Any], notices: bool
+    ) -> Iterator[StreamItem[Any]]:
+        for each in answer["items"]:
+            is_cut = each.get("is_cut", False)
+            if is_cut and not notices:  # this reader expects a value in each item
+                logging.getLogger("oncekeeper").warning(
+                    "run %s: its stream may lack the last items of step %s", self.id, each["step"]
+                )
+                continue
+            item: StreamItem[Any] = StreamItem(each["cursor"], None if is_cut else convert(each["value"]))
+            item.step = each.get("step", "")
+            item.is_first = each.get("is_first", False)
+            item.is_cut = is_cut
+            yield item
 
     async def _next_items(self, after: str, may_wait: bool) -> tuple[dict[str, Any], bool]:
         """Lets a node wait for items if a thread is free for that. Returns the answer, and whether it has."""
@@ -389,13 +418,3 @@ class _Pauses:
 
 def _deadline(timeout: Duration | None) -> float:
     return math.inf if (seconds := seconds_of(timeout)) is None else time.monotonic() + seconds
-
-
-def _items_in(answer: dict[str, Any], convert: Callable[[Any], Any]) -> Iterator[StreamItem[Any]]:
-    for each in answer["items"]:
-        is_cut = each.get("is_cut", False)
-        item: StreamItem[Any] = StreamItem(each["cursor"], None if is_cut else convert(each["value"]))
-        item.step = each.get("step", "")
-        item.is_first = each.get("is_first", False)
-        item.is_cut = is_cut
-        yield item

@@ -230,7 +230,7 @@ def test_a_step_is_heard_while_it_runs_and_begins_again_after_its_worker_has_die
 def test_a_reader_is_told_if_a_step_succeeds_although_its_worker_has_died(place):
     folder, flows = place
     heard = []
-    for item in flows.chat.submit("talk_once").stream(str):
+    for item in flows.chat.submit("talk_once").stream(str, notices=True):
         (folder / "heard-talk_once").touch()
         heard.append((item.value, item.is_cut))
     assert heard == [("listen", False), (None, True), ("bye", False)]

@@ -371,7 +371,7 @@ class Trial:
     def _follow(self):
         """Reads the stream as the manual says. A step that emits runs again if it dies, so a notice is a fault."""
         kept = []
-        for item in self.run.stream():
+        for item in self.run.stream(notices=True):
             kept = [each for each in kept if not (item.is_first and each.step == item.step)]
             kept.append(item)
         return ["a notice" if each.is_cut else each.value for each in kept]

@@ -26,9 +26,9 @@ def app(oncekeeper_cluster):
 
 def told(run):
     """Also makes sure that a reader can go on from each cursor."""
-    items = [*run.stream(str)]
+    items = [*run.stream(str, notices=True)]
     for at, item in enumerate(items, 1):
-        assert [*run.stream(str, after=item.cursor)] == items[at:]
+        assert [*run.stream(str, after=item.cursor, notices=True)] == items[at:]
         assert (item.value is None) == item.is_cut
     return [CUT if item.is_cut else item.value for item in items]
 
@@ -65,8 +65,26 @@ def test_a_step_whose_worker_has_died_gets_a_notice_before_what_follows(app, mon
 
     run = talk.submit()
     assert told(run) == ["a", "b", CUT, ".", "c", ".", ".", "d", CUT, "."]
-    first, _, notice, *_ = run.stream()
+    first, _, notice, *_ = run.stream(notices=True)
     assert (notice.step, notice.is_first) == (first.step, False)
+
+
+def test_a_reader_that_asks_for_no_notices_gets_only_values_and_a_warning(app, caplog):
+    def dies() -> None:
+        emit("a")
+        raise WorkerDied
+
+    say = checked(app, dies)
+
+    @app.workflow
+    def talk() -> None:
+        say.submit().result()
+        emit(".")
+
+    run = talk.submit()
+    first, last = run.stream(str)
+    assert (first.value, last.value) == ("a", ".")
+    assert f"run {run.id}: its stream may lack the last items of step {first.step}" in caplog.messages
 
 
 def test_each_of_several_steps_that_end_together_gets_one_notice(app):
@@ -84,7 +102,7 @@ def test_each_of_several_steps_that_end_together_gets_one_notice(app):
 
     run = talk.submit()
     assert sorted(told(run)) == [".", *"abcde", *[CUT] * 5]
-    assert len({item.step for item in run.stream() if item.is_cut}) == 5
+    assert len({item.step for item in run.stream(notices=True) if item.is_cut}) == 5
 
 
 @pytest.mark.parametrize("refused", ["b", "c", None])

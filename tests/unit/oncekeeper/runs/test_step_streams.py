@@ -255,7 +255,7 @@ def test_a_coroutine_keeps_its_items_through_an_outage_or_readers_are_told(
     def talk() -> None:
         say.submit().result()
 
-    read = [(item.value, item.is_cut) for item in talk.submit().stream()]
+    read = [(item.value, item.is_cut) for item in talk.submit().stream(notices=True)]
     assert read == [(number, False) for number in range(20 if has_disk else 7)] + [(None, True)] * (
         not has_disk
     )
