@@ -23,7 +23,7 @@ from kombu.matcher import match
 from kombu.utils import json
 
 from oncekeeper import Client, UnknownTask
-from oncekeeper.celery import answers, broadcasts, revokes
+from oncekeeper.celery import answers, broadcasts, revokes, stamped_headers
 from oncekeeper.celery.broadcasts import NO_RELAY, BroadcastReader, Delivered, Parcel
 from oncekeeper.celery.consumers import ANY_NODE, Consumer, consumers_of
 from oncekeeper.celery.errors import NotSupported
@@ -35,6 +35,7 @@ _log = logging.getLogger("oncekeeper.celery")
 
 TOPICS: Final[tuple[Topic, ...]] = ("probes", "revokes", "questions", "commands")
 _REVOKES: Final = ("revoke", "terminate")
+_BY_HEADERS: Final = "revoke_by_stamped_headers"
 _CARRIED: Final[Mapping[Topic, tuple[str, ...]]] = {
     "probes": ("ping", "stats", "active_queues", "registered", "clock", "heartbeat"),
     "revokes": (*_REVOKES, "hello"),  # with hello, a new worker tells the others what it knows to be revoked
@@ -101,6 +102,9 @@ class ControlCall:
 
     def send(self, exchange: str, routing_key: str) -> None:
         """Raises NotSupported, Refused if the token does not allow the command, and OperationalError."""
+        if self._command == _BY_HEADERS:
+            self._revoke_by_headers(exchange, routing_key)
+            return
         if self._command in _REVOKES:
             self._store_revoke()
         try:
@@ -124,6 +128,15 @@ class ControlCall:
             self._client, self._arguments["task_id"], terminates, self._arguments.get("signal")
         )
         self._hosted[hostname_of(ANY_NODE)] = Consumer(), {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
+
+    def _revoke_by_headers(self, exchange: str, routing_key: str) -> None:
+        headers = self._arguments.get("headers")
+        names = stamped_headers.names_in_revoke(headers)
+        with suppress(*NO_RELAY):
+            self._broadcast(exchange, routing_key)  # first, so that nothing is stored if a node refuses it
+        terminates = bool(self._arguments.get("terminate"))
+        revokes.revoke_by_headers(self._client, names, terminates, self._arguments.get("signal"))
+        self._hosted[hostname_of(ANY_NODE)] = Consumer(), {"ok": f"headers {headers} flagged as revoked"}
 
     def _answer_for_hosted(self) -> bool:
         """Returns whether nobody else would answer."""
@@ -184,7 +197,7 @@ class ControlCall:
         return message
 
     def _complete(self, serves: Callable[[str], bool], replies: dict[str, Any]) -> None:
-        if self._command in _REVOKES:
+        if self._command in (*_REVOKES, _BY_HEADERS):
             self._hosted.clear()  # that reply only stands in for those of workers
         for hostname, own in replies.items():
             hosted = self._take_hosted(hostname) if hostname in self._hosted else []

@@ -8,13 +8,16 @@ An application may use an id again, so a revoke counts only for what was sent be
 keys for long enough, and tells only whether it has one. So a revoke also stores *stamps*: a key for each of the
 nested spans of time in which it came, from hours down to a millisecond. Releases up to 0.3 store no stamps, and
 ignore them. Stamps and messages get their times from two programs, so a wrong clock moves that boundary.
+
+A revoke by Celery's *stamped headers*, which have nothing to do with those stamps, has keys of its own kinds. In
+place of an id, they have a name for a header and its value.
 """
 
 from __future__ import annotations
 
 import signal as os_signal
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from hashlib import blake2b
 from typing import Any
@@ -24,6 +27,7 @@ from celery.platforms import signals
 from kombu.utils.functional import maybe_list
 
 from oncekeeper import Client
+from oncekeeper.celery import stamped_headers
 from oncekeeper.celery.names import APP, OWN, OWN_QUEUE, id_text_of
 
 HANDLER = f"{OWN}revoke"
@@ -32,6 +36,7 @@ TERMINATE = "terminate"
 INTERRUPT = "interrupt"
 _OVERDUE = "overdue"
 _STAMP = "stamp"
+_BY_HEADER = "header-"  # before a kind
 _SPAN_BITS = (24, 16, 8, 0)
 """A span has 2**bits milliseconds."""
 _KEPT_MS = 35 * 86_400_000
@@ -44,20 +49,35 @@ _HARMLESS = ("CHLD", "CONT", "URG", "WINCH", "STOP", "TSTP", "TTIN", "TTOU")
 def revoke(client: Client, task_ids: Any, terminate: bool, signal: str | int | None) -> list[str]:
     """Stores the revoke durably, and returns the ids."""
     ids = ids_in(task_ids)
+    _store_revokes(client, ids, _kinds(terminate, signal), tells_backend=True)
+    return ids
+
+
+def revoke_by_headers(
+    client: Client, names: Sequence[str], terminate: bool, signal: str | int | None
+) -> None:
+    """Stores the revoke durably. ``names``: from ``stamped_headers.names_in_revoke``."""
+    kinds = [_BY_HEADER + each for each in _kinds(terminate, signal)]
+    _store_revokes(client, names, kinds, tells_backend=False)
+
+
+def _store_revokes(client: Client, ids: Sequence[str], kinds: Sequence[str], tells_backend: bool) -> None:
     now_ms = time.time_ns() // 1_000_000
-    kinds = [REVOKE, *(_kinds_of(signal) if terminate else ())]
     tasks: dict[str, dict[str, str]] = {}  # by their keys
     for each in ids:
         for kind in kinds:
-            body = {"id": each, "kind": kind}
             stamp = {"id": each, "kind": _STAMP}
+            body = {"id": each, "kind": kind} if tells_backend else stamp
             tasks[_key(kind, each)] = body
             tasks[_key(f"{kind}-stamped", each)] = stamp
             for bits in _SPAN_BITS:
                 # The last one runs also if the id was revoked before, and tells the result backend.
                 tasks[_stamp(kind, each, bits, now_ms >> bits)] = stamp if bits else body
     _store(client, tasks)
-    return ids
+
+
+def _kinds(terminate: bool, signal: str | int | None) -> list[str]:
+    return [REVOKE, *(_kinds_of(signal) if terminate else ())]
 
 
 def ids_in(given: Any) -> list[str]:
@@ -111,6 +131,14 @@ def exists(client: Client, kind: str, task_id: str, since: datetime | None, befo
     if not _has_any(client, [unstamped, *(_stamp(kind, task_id, widest, each) for each in spans)], since):
         return False
     return is_stamped(_SPAN_BITS, last_ms) or not _has_any(client, [_key(f"{kind}-stamped", task_id)], None)
+
+
+def exists_by_headers(
+    client: Client, kind: str, headers: Mapping[str, Any], since: datetime | None, before_s: float = 0
+) -> bool:
+    """Like ``exists``, for the stamped ones among a message's ``headers``. Without any, it looks nothing up."""
+    names = stamped_headers.names_of_task(headers)
+    return any(exists(client, _BY_HEADER + kind, each, since, before_s) for each in names)
 
 
 def store_overdue(client: Client, attempt: str) -> None:

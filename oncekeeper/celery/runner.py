@@ -211,7 +211,10 @@ class TaskRunner:
     def _is_revoked(self, request: Request, kind: str, since: datetime | None) -> bool:
         # Celery's own worker remembers a revoke for so long, and drops what is sent after it.
         before_s = REVOKE_EXPIRES if self.is_hosted and kind == revokes.REVOKE else 0
-        return revokes.exists(self._app.client, kind, request.id, since, before_s)
+        client = self._app.client
+        if revokes.exists(client, kind, request.id, since, before_s):
+            return True
+        return revokes.exists_by_headers(client, kind, request.request_dict, since, before_s)
 
     def _was_overdue(self, running: CurrentTask, arguments: CeleryCall) -> bool:
         before = f"{running.id_text}/{running.attempt - 1}"

@@ -290,6 +290,25 @@ def test_equal_calls_are_merged_but_neither_a_retry_nor_a_step_of_a_chain(shop: 
     assert sorted(shop.effects("unique")) == ["1/0", "1/0", "1/1", "1/1"]
 
 
+@pytest.mark.nightly
+def test_a_revoke_by_stamped_headers_drops_and_terminates_tasks(shop: Shop):
+    def send(signature, batch, **options):
+        signature.stamp(batch=batch)
+        return signature.apply_async(**options)
+
+    running = send(shop.wait.s("stamped"), "7")
+    eventually("it runs", lambda: shop.effects("stamped"))
+    shop.client.request("POST", "/v1/queues/celery/pause")
+    waiting = send(shop.held.s(name="never-stamped"), ["6", "7"])
+    other = send(shop.held.s(name="other-stamp"), "8")
+    shop.app.control.revoke_by_stamped_headers({"batch": "7"}, terminate=True)
+    shop.client.request("POST", "/v1/queues/celery/resume")
+    for each in (running, waiting):
+        with pytest.raises(TaskRevokedError):
+            each.get(WAIT_S)
+    assert (other.get(WAIT_S), shop.effects("never-stamped")) == ("other-stamp", [])
+
+
 def test_a_call_that_was_merged_into_a_revoked_one_runs_unless_it_is_revoked_too(shop: Shop):
     def send(text):
         sent = shop.refresh.apply_async(["refreshed", text], delivery_tag="tag")

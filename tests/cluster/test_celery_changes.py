@@ -11,6 +11,7 @@ import pytest
 from oncekeeper.celery import bindings
 from oncekeeper.chaos.harness.waiting import WAIT_S, eventually
 from oncekeeper.connection.discovery import role_token
+from oncekeeper.dedup.ids import keyed_id
 from oncekeeper.raft.ledger.leases import MANY_QUEUES_SINCE
 from tests.support.own_workers import OwnShop, own_shop
 
@@ -26,6 +27,10 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnShop]:
         shop.held.apply_async(kwargs={"name": "again"}, task_id="export-7")
         for name in ("once", "twice"):
             shop.held.apply_async(kwargs={"name": name}, task_id="export-8").revoke()
+        for name, batch in (("stamped", 7), ("other-stamp", 8)):
+            (signature := shop.held.s(name=name)).stamp(batch=batch)
+            signature.delay()
+        shop.app.control.revoke_by_stamped_headers({"batch": [6, 7]})
         worker = shop.start("-c", "1").ready()
         yield shop
         assert worker.end() == 0
@@ -34,6 +39,31 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnShop]:
 def test_a_revoke_drops_only_what_was_sent_before_it(shop: OwnShop):
     shop.command("wait", "--idle", "--timeout", "60")
     assert [len(shop.effects(each)) for each in ("cancelled", "again", "once", "twice")] == [0, 1, 0, 0]
+
+
+def test_a_revoke_by_stamped_headers_reaches_a_worker_that_starts_later(shop: OwnShop):
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert [len(shop.effects(each)) for each in ("stamped", "other-stamp")] == [0, 1]
+
+
+@pytest.mark.parametrize("by", ["id", "header"])
+def test_a_call_that_was_merged_into_one_that_the_worker_knows_as_revoked_runs(shop: OwnShop, by: str):
+    def send(text):
+        (signature := shop.refresh.s(f"refreshed-by-{by}", text)).stamp(**{by: text})
+        sent = signature.apply_async(delivery_tag="tag")
+        return sent.id, shop.client.handle(keyed_id("celery", f"{sent.id}/tag"))
+
+    shop.client.request("POST", "/v1/queues/celery/pause")
+    first, _ = send("first")
+    _, second = send("second")
+    eventually("it is merged", lambda: second.info().merged_into)
+    if by == "id":
+        shop.app.control.revoke(first, **ONE_REPLY)
+    else:
+        shop.app.control.broadcast("revoke_by_stamped_headers", {"headers": {by: "first"}}, **ONE_REPLY)
+    shop.client.request("POST", "/v1/queues/celery/resume")
+    shop.command("wait", "--idle", "--timeout", "60")
+    assert shop.effects(f"refreshed-by-{by}") == ["second"]
 
 
 def test_a_kill_spares_the_programs_of_earlier_tasks(shop: OwnShop):

@@ -6,6 +6,7 @@ import pytest
 from kombu import Message
 from kombu.utils import json
 
+from oncekeeper import Refused
 from oncekeeper.celery import control
 from oncekeeper.celery.broadcasts import Parcel
 from oncekeeper.celery.consumers import Consumer, Consumers
@@ -51,3 +52,16 @@ def test_a_revoke_reaches_a_worker_that_is_not_listed(monkeypatch, hosted, liste
     assert [call.next_reply(0).decode() for _ in answering] == [{name: FLAGGED} for name in answering]
     with pytest.raises(TimeoutError):
         call.next_reply(0)
+
+
+def test_a_revoke_by_headers_is_not_stored_if_the_token_does_not_allow_it(monkeypatch):
+    def refuse(*_):
+        raise Refused("it needs the role operate", 403)
+
+    stored = []
+    monkeypatch.setattr(control.broadcasts, "publish", refuse)
+    request = {"method": "revoke_by_stamped_headers", "arguments": {"headers": {"batch": 7}}}
+    client = SimpleNamespace(submit_many=lambda *given, **_: stored.append(given))
+    with pytest.raises(Refused):
+        control.ControlCall(client, message_with(request)).send("celery.pidbox", "")
+    assert stored == []

@@ -5,12 +5,19 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest.mock import patch
+from uuid import UUID
 
 import msgspec
+import pytest
+from celery import Celery
+from celery.worker import control, state
+from celery.worker.request import Request
 from hypothesis import given
 from hypothesis import strategies as st
+from kombu import Message
+from kombu.utils import json
 
-from oncekeeper.celery import revokes
+from oncekeeper.celery import revokes, stamped_headers
 
 START_MS = 100_000 << 24
 DAY_MS = 86_400_000
@@ -75,3 +82,43 @@ def test_a_second_revoke_of_an_id_has_one_new_task_that_runs():
     with at(START_MS + DAY_MS):
         revokes.revoke(keys, "export-7", False, None)
     assert sum(not revokes.is_stamp(*keys[key]) for key in keys.keys() - before) == 1
+
+
+scalars = st.sampled_from([0, 1, 1.0, 1.5, True, "1", "", "ü", UUID(int=1), str(UUID(int=1))])
+items = scalars | st.sampled_from([[1], [1.0], {"x": 1, "y": 2}, {"y": 2, "x": True}])
+headers = st.sampled_from("ab")
+stamps = st.dictionaries(headers, items | st.lists(items, max_size=3))
+APP = Celery(set_as_current=False)
+
+
+def celery_drops(revoked, message_headers) -> bool:
+    message = Message(headers=message_headers | {"id": "1", "task": "t"}, delivery_info={})
+    task = SimpleNamespace(ignore_result=False)
+    request = Request(message, app=APP, task=task, body=((), {}, {}), decoded=True)
+    with patch.dict(state.revoked_stamps, clear=True), patch.object(Request, "_announce_revoked"):
+        control.revoke_by_stamped_headers(None, revoked)
+        return request.revoked()
+
+
+@given(stamps | st.lists(st.sampled_from(["a=1", "a=", "b=1=2", "b=ü"])), stamps, st.lists(headers))
+def test_a_stored_revoke_by_headers_drops_the_same_tasks_as_celerys_worker(revoked, values, stamped):
+    revoked, task = json.loads(json.dumps([revoked, {"stamped_headers": stamped, "stamps": values}]))
+    revokes.revoke_by_headers(keys := Keys(), stamped_headers.names_in_revoke(revoked), False, None)
+    assert revokes.exists_by_headers(keys, revokes.REVOKE, task, None) == celery_drops(revoked, task)
+    assert all(revokes.is_stamp(*each) for each in keys.values())
+
+
+def test_a_revoke_by_headers_spares_what_is_sent_later():
+    task = {"stamped_headers": ["batch"], "stamps": {"batch": 7}}
+    with at(START_MS):
+        revokes.revoke_by_headers(keys := Keys(), stamped_headers.names_in_revoke({"batch": 7}), False, None)
+        sent = [datetime.fromtimestamp(START_MS / 1000 + each, UTC) for each in (-1, 1)]
+        assert [revokes.exists_by_headers(keys, revokes.REVOKE, task, each) for each in sent] == [True, False]
+
+
+@pytest.mark.parametrize("task", [{}, {"stamped_headers": None, "stamps": {}}, {"stamped_headers": []}])
+def test_a_task_without_stamped_headers_needs_no_look_up_for_them(task):
+    assert (revokes.exists_by_headers(keys := Keys(), revokes.REVOKE, task, None), keys.look_ups) == (
+        False,
+        0,
+    )

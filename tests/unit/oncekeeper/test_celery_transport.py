@@ -161,6 +161,18 @@ def test_a_revoke_is_stored_without_a_node(app: Celery):
     assert found == [True, True, False]
 
 
+def test_a_revoke_by_stamped_headers_is_stored_without_a_node(app: Celery):
+    sent = datetime.now(UTC)
+    app.control.revoke_by_stamped_headers({})
+    with pytest.raises(ValueError, match="must be a dict"):
+        app.control.revoke_by_stamped_headers(["batch"])
+    replies = app.control.revoke_by_stamped_headers({"batch": 7}, reply=True, timeout=0.01)
+    assert replies == [{"celery@oncekeeper": {"ok": "headers {'batch': 7} flagged as revoked"}}]
+    tasks = ({"stamped_headers": ["batch"], "stamps": {"batch": each}} for each in (7, 8))
+    client = client_of(app.conf.broker_url)
+    assert [revokes.exists_by_headers(client, "revoke", each, sent) for each in tasks] == [True, False]
+
+
 @pytest.mark.parametrize(
     ("given", "text"), [(17, "17"), (UUID(int=1), str(UUID(int=1))), (b"abc", "abc"), ("ü" * 300, "ü" * 300)]
 )
