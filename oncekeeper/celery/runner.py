@@ -130,7 +130,7 @@ class TaskRunner:
             if sends.is_repeated and self._deduplicates and (stored := self._stored_success(request)):
                 return self._trace(_Attempt(self.request(arguments, running.id_text), sends, stored))
             if persistently(partial(self._is_revoked, request, revokes.REVOKE, arguments.since)):
-                self._send_merged_again(arguments, running.id_text, sends)
+                self.send_merged_again(arguments, running.id_text, sends)
                 request._announce_revoked("revoked", False, None, False)
                 return "not run: it was revoked"
             if self.is_hosted and request.revoked():
@@ -230,7 +230,7 @@ class TaskRunner:
         since = arguments.since
         return since is not None and due_ms / 1000 >= (since + STEP).timestamp() - 1
 
-    def _send_merged_again(self, arguments: CeleryCall, task_id: str, sends: Sends) -> None:
+    def send_merged_again(self, arguments: CeleryCall, task_id: str, sends: Sends) -> None:
         """The ledger knows nothing of revokes. It would count the calls that were merged into this one as done."""
         if not (value_options(self.task).merges and arguments.celery.get("may_merge")):
             return

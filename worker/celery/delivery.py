@@ -137,6 +137,12 @@ class Delivery:
         finally:
             context.leave(before)
 
+    def send_merged_again(self) -> None:
+        """Call it inside of ``recording`` if Celery drops the task as revoked before the pool gets it."""
+        sends = sends_here()
+        assert sends is not None
+        self._runner.send_merged_again(self.call, context.current_task().id_text, sends)
+
     @contextmanager
     def terminating(self) -> Iterator[None]:
         """Celery first kills the task, and then records the revoke. A green pool reports the kill in between, where
@@ -305,6 +311,8 @@ class _DeliveredRequest(Request):
     def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
         try:
             with self._delivery.recording():
+                if reason == "revoked" and not self._delivery.is_in_pool:
+                    self._delivery.send_merged_again()
                 super()._announce_revoked(reason, *args, **kwargs)
         except Exception:
             if not self._delivery.is_in_pool:  # Celery drops the request, so its claim would stay open
