@@ -47,7 +47,7 @@ def app(oncekeeper_cluster):
 
 
 def told(run, after=""):
-    return [(item.value, item.is_first) for item in run.stream(after=after)]
+    return [(item.value, item.is_first) for item in run.stream(after=after, notices=True)]
 
 
 @pytest.mark.parametrize("window", [1, 64])
