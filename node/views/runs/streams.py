@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Annotated, Any
 
@@ -72,6 +72,11 @@ class _Cursor(msgspec.Struct):
         of_notices = f"-{self.noticed}" if self.noticed else ""
         return f"{self.page}-{self.last}{of_steps}{of_notices}"
 
+    def next_ids(self, summary: RunSummary) -> tuple[bytes, bytes]:
+        """Returns the ids of the page and the chunk to read next."""
+        opened = summary.opened
+        return page_id(opened.run, opened.birth, self.page), chunk_id(opened, self.chunk)
+
     def pass_ends(self, serials: Iterable[int], receipts: _Receipts) -> list[ItemRow]:
         """Returns the notices of these steps, whose items end here."""
         notices = []
@@ -124,12 +129,15 @@ async def run_stream(
         if is_over and cursor.chunk and summary.state != "succeeded":
             # Steps may still be open, and this reader will not wait for their items.
             serials = (await history_of(node, run)).pending
-            items += cursor.pass_ends(serials, await _receipts(node, summary, serials))
+            receipts = await _receipts(node, summary, serials)
+            # A step may have stored more since our read. Its receipt would then vouch for items that we lack.
+            is_over = not await node.with_log(partial(_has_any, cursor.next_ids(summary)))
+            items += cursor.pass_ends(serials, receipts) if is_over else ()
+            is_at_end = is_over
         if items or is_over or (is_at_end and (watch is None or time.monotonic() >= until_s)):
             return StreamAnswer(items, str(cursor), is_over)
         if is_at_end and watch is not None:
-            ids = page_id(run, summary.opened.birth, cursor.page), chunk_id(summary.opened, cursor.chunk)
-            await watch.wait(ids, min(POLL_S_MAX, until_s - time.monotonic()))
+            await watch.wait(cursor.next_ids(summary), min(POLL_S_MAX, until_s - time.monotonic()))
         summary = await summary_of(node, run)
 
 
@@ -164,6 +172,10 @@ def _ended_in(entries: list[e.Entry]) -> list[int]:
 
 async def _receipts(node: LedgerAndLog, summary: RunSummary, serials: Iterable[int]) -> _Receipts:
     return await node.with_log(lambda log: receipts_of(summary.opened, serials, runs_of(log).run_records))
+
+
+def _has_any(ids: Sequence[bytes], log: TaskLog) -> bool:
+    return bool(runs_of(log).run_records(ids))
 
 
 def _lowest(summary: RunSummary, log: TaskLog) -> int:

@@ -1,6 +1,7 @@
 """Readers get a notice wherever the items of a step may be incomplete, and nowhere else."""
 
 import itertools
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -203,3 +204,37 @@ def test_a_run_that_ends_before_its_steps_ends_with_their_notices(app, oncekeepe
     oncekeeper_cluster.advance("1s")
     run.cancel(force=True)
     assert told(run) == ["a", "a", CUT, CUT]
+
+
+def test_a_reader_gets_the_items_that_a_step_stores_while_it_looks_for_notices(
+    app, oncekeeper_cluster, monkeypatch
+):
+    node = WorldAsNode(oncekeeper_cluster._world)
+    late = []
+
+    @app.task(on_doubt="rerun", retry_delay="1h")
+    def say() -> None:
+        task = current_task()
+        sent = partial(SentItems, task.run_key, task.queue, task.fence)
+        (position,) = at_once(store_items.store_items(node, [sent()], 1))
+        (position,) = at_once(store_items.store_items(node, [sent(position, 0, [Raw(b'"a"')])], 1))
+        late.append(sent(position, 1, [Raw(b'"b"')], is_last=True))
+        raise Retry("it stays open")
+
+    @app.workflow
+    def talk() -> None:
+        say()
+
+    run = talk.submit()
+    oncekeeper_cluster.advance("1s")
+    run.cancel(force=True)
+    history_of = streams.history_of
+
+    async def after_late_items(*given):
+        if late:
+            await store_items.store_items(node, [late.pop()], 1)
+        return await history_of(*given)
+
+    monkeypatch.setattr(store_items, "_is_last_attempt", lambda *_: True)
+    monkeypatch.setattr(streams, "history_of", after_late_items)
+    assert [item.value for item in run.stream(notices=True)] == ["a", "b"]
