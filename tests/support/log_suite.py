@@ -573,6 +573,13 @@ def test_the_first_writer_of_a_page_wins_and_only_its_tasks_are_stored(log: Task
     assert [bool(log.find(number)) for number in (1, 2, 3)] == [True, False, True]
 
 
+def test_a_late_summary_without_a_page_replaces_no_newer_one(log: TaskLog) -> None:
+    runs = runs_of(log)
+    for text, pages in ((b"two", 2), (b"three", 3), (b"late", 1)):
+        assert runs.append_pages([PageWrite(None, summary_of("7", text, pages))])[0] == [True]
+    assert [each.text for each in runs.run_records([summary_id("7")])] == [b"three"]
+
+
 def test_histories_outlast_results_and_are_listed_until_they_are_dropped(log: TaskLog) -> None:
     runs = runs_of(log)
     summaries = [summary_of(str(at), b"%d" % at, 1, NOW_MS + at // 2) for at in range(5)]

@@ -55,7 +55,10 @@ class TableRunLog(TableLog):
         locks = {piece[0] for piece in chain(*pieces)}
         if any(each.has_given_keys for each in writes):  # nobody else can submit the other keys
             locks = self._to_lock([*chain(*pieces)])
-        with self._write(alone=False) as database:
+        # A summary that comes with its page is the newest. One without may come from a writer that has stalled.
+        lone = [each.summary.id for each in writes if each.page is None and each.summary is not None]
+        with self._write(alone=bool(lone)) as database:
+            counted = {each.id: each.pages for each in self.run_records(lone)} if lone else {}
             # In PostgreSQL, these queries and the next one share a round trip.
             asked = [database.execute(*query) for query in _queries_for(page_ids)]
             standing = self._standing(database, locks) if locks else {}
@@ -65,7 +68,9 @@ class TableRunLog(TableLog):
             place = self._below_runs()
             pages = self._record_rows([each.page for each in stored], place)
             database.executemany(_PUT_PAGE, pages)
-            summaries = self._record_rows([each.summary for each in stored], place - len(pages))
+            given = filter(None, (each.summary for each in stored))
+            newest = [each for each in given if each.pages >= counted.get(each.id, 0)]
+            summaries = self._record_rows(newest, place - len(pages))
             database.executemany(_PUT_SUMMARY, summaries)
             new = [
                 piece
