@@ -34,12 +34,13 @@ TESTIMONIES_MAX = 8
 HELD_WITHOUT_MESSAGE = "restore:missing"
 """``Suspect.held_by`` if a recovery from a backup holds a task without parking its message (see ``is_parked``).
 That happens if the task log lacks the message. It also happens if the restored ledger has the task as failed for
-good, and the task still waits in the log, but its *dead letter* (the copy that is kept for a retry) is gone. If a
-node reads the message later, it parks the message and holds the task in the usual way, which replaces this text."""
+good, and the task still waits in the log, but its *dead letter* (the copy that is kept for a retry) is gone. And it
+happens to a debounced task that a newer one may have overtaken. If a node reads the message later, it parks the
+message and holds the task in the usual way, which replaces this text."""
 WAS_MISSING = "it had started, but the task log lacked it when the cluster was recovered"
 """``Suspect.held_reason`` of a task in doubt that is held as HELD_WITHOUT_MESSAGE because the task log lacks it.
-The recovery has other texts for a task whose dead letter is gone, and for one that a running handler had submitted,
-but that was not stored yet."""
+The recovery has other texts for the other cases, and for a task that a running handler had submitted, but that was
+not stored yet."""
 
 
 def is_parked(held_by: str) -> bool:

@@ -16,17 +16,16 @@ from typing import NamedTuple
 from attrs import define, field
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import Ids, TaskId, ids_of
+from oncekeeper.dedup.ids import TaskId, id_text, ids_of
 from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import ENQUEUED
-from oncekeeper.message.flows import parents_in
 from oncekeeper.message.value_keys import value_keys
 from oncekeeper.node.effects.proposer import Proposer
 from oncekeeper.node.recovery.lost_merges import ENDED
-from oncekeeper.node.recovery.recovery_claims import RecoveryClaims
-from oncekeeper.raft.ledger.answers import Outcome
+from oncekeeper.node.recovery.recovery_claims import RecoveryClaims, in_batches
 from oncekeeper.raft.ledger.commands import Admit
 from oncekeeper.raft.ledger.ledger import Ledger
 from oncekeeper.raft.ledger.value_table import SUBMITS_SINCE
@@ -43,7 +42,7 @@ class _Task(NamedTuple):
     offset: int  # of its first message in the log
     submit: SubmitTimes
     due_ms: int  # the end of its delay (wall clock); 0: it has none
-    after: Ids  # the tasks that it waits for
+    has_after: bool  # whether it was submitted to wait for other tasks
 
     @property
     def order(self) -> SubmitOrder:
@@ -57,8 +56,10 @@ class DebouncedTasks:
     _proposer: Proposer
     _claims: RecoveryClaims
     _now_ms: int  # the wall clock at the recovery
-    _values: dict[bytes, dict[TaskId, _Task]] = field(factory=dict, init=False)
-    """The log's debounced tasks that have not ended in the ledger, by the key of their value and by id."""
+    _due_ms: int  # tasks that were due at this time or later have not started
+    _tasks: dict[TaskId, _Task | None] = field(factory=dict, init=False)
+    """The log's debounced tasks that have not ended in the ledger. None: the id was submitted for several values,
+    and nobody knows any more which of these submits counts."""
 
     def note(self, item: Fetched) -> None:
         """Call it for each entry of a partition, in the order of their offsets."""
@@ -79,44 +80,77 @@ class DebouncedTasks:
         ):
             if outcome not in ENDED:
                 place = item.partition, offset
-                task = _Task(task_id, key, batch.handler, rule, *place, submit, batch.due_ms, batch.after)
-                self._values.setdefault(key, {}).setdefault(task_id, task)
+                task = _Task(
+                    task_id, key, batch.handler, rule, *place, submit, batch.due_ms, bool(batch.after)
+                )
+                if (first := self._tasks.setdefault(task_id, task)) and first.key != key:
+                    self._tasks[task_id] = None
 
-    async def admit_last_runs(self, waits: Callable[[TaskId], bool], due_ms: int) -> None:
+    async def admit_last_runs(self, waits: Callable[[TaskId], bool]) -> None:
         """Gives a permit to each value's newest task, if that has ended in the lost time. The caller must then end
-        these tasks in the ledger. ``waits``: whether a task still waits somewhere in the log. ``due_ms``: tasks
-        that were due at this time or later have not started, and do not count.
+        these tasks in the ledger. ``waits``: whether a task still waits somewhere in the log.
 
-        An ended task may only have been merged into a newer one, and then stands for no run. So it must be newer
-        than all that wait, both by the log and by the clocks. Else its lead might count as executed without a run.
-        """
+        Such a task may also have been cancelled. The older tasks that it had replaced end with it either way. But
+        one with a delay or ``after`` may not have been replaced yet, and must run unless the newer one has. Only a
+        person can tell that."""
         ended = []
-        for tasks in self._values.values():
-            if due := [task for task in tasks.values() if task.due_ms < due_ms]:
-                newest = reduce(lambda one, other: one if other.order.is_before(one.order) else other, due)
-                waiting_ms = [task.submit.at_ms for task in due if waits(task.id)]
-                if not waits(newest.id) and newest.submit.at_ms >= max(waiting_ms, default=0):
-                    ended.append(_passing(newest, any(map(waits, tasks))))
+        for tasks in self._values():
+            waiting = [task for task in tasks if waits(task.id)]
+            if (last := self._last_run(tasks, waiting)) is None:
+                continue
+            older = [task for task in waiting if task.order.is_before(last.order)]
+            if any(task.due_ms or task.has_after for task in older):
+                unheld = (task.id for task in older if not self._ledger.describe(task.id).held_by)
+                for ids in in_batches([ids_of(unheld)]):
+                    await self._claims.hold(ids, HELD_WITHOUT_MESSAGE, _reason_text(last.id))
+            else:
+                ended.append(_passing(last, bool(waiting)))
         # As new tasks, they would replace older ones. The ledger gives a task in doubt its permit and nothing more.
         await self._claims.doubt([ids_of(task.id for task in ended)])
         await self._admit(ended)
 
+    def _last_run(self, tasks: list[_Task], waiting: list[_Task]) -> _Task | None:
+        """Returns the newest of a value's tasks that were due, if it is not among those that wait.
+
+        An ended task may only have been merged into one that waits, and then stands for no run. So it must be the
+        newest both by the log and by the clocks. Else its lead might count as executed without a run."""
+        if not (due := [*filter(self._was_due, tasks)]):
+            return None
+        newest = reduce(lambda one, other: one if other.order.is_before(one.order) else other, due)
+        is_latest = all(task.submit.at_ms <= newest.submit.at_ms for task in filter(self._was_due, waiting))
+        return newest if is_latest and newest not in waiting else None
+
     async def admit_suspects(self) -> None:
-        """Gives permits to the tasks in doubt. Leaves out those that may still have to wait for other tasks
-        (``after``), because nodes take a permit as proof that this wait is over."""
+        """Gives permits to the tasks in doubt. Leaves out those that may still have to wait for their time or for
+        other tasks, because nodes take a permit as proof that such a wait is over."""
         await self._admit(
             _passing(task, len(tasks) > 1)
-            for tasks in self._values.values()
-            for task in tasks.values()
-            if not parents_in(task.after) and self._are(task.after, Outcome.EXECUTED)
+            for tasks in self._values()
+            for task in tasks
+            if self._was_due(task) and not task.has_after
         )
 
+    def _values(self) -> Iterable[list[_Task]]:
+        """Returns the tasks of each value."""
+        values: dict[bytes, list[_Task]] = {}
+        for task in filter(None, self._tasks.values()):
+            values.setdefault(task.key, []).append(task)
+        return values.values()
+
+    def _was_due(self, task: _Task) -> bool:
+        return max(task.due_ms, self._ledger.rescheduled_to_ms(task.id)) < self._due_ms
+
     async def _admit(self, tasks: Iterable[_Task]) -> None:
-        for admit in _admissions(task for task in tasks if self._are(ids_of([task.id]), Outcome.SUSPECT)):
+        """Asks for the permits of those of the tasks that are in doubt."""
+        for admit in _admissions(task for task in tasks if self._ledger.describe(task.id).state == "suspect"):
             await self._proposer.propose((admit,))
 
-    def _are(self, ids: Ids, outcome: Outcome) -> bool:
-        return not ids or all(span.outcome is outcome for span in self._ledger.classify(ids))
+
+def _reason_text(newer: TaskId) -> str:
+    return (
+        f"task {id_text(newer)} has newer arguments, and has ended before the recovery: let this one run only if "
+        "neither has taken effect"
+    )
 
 
 def _passing(task: _Task, has_others: bool) -> _Task:

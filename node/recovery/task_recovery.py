@@ -126,7 +126,7 @@ class TaskRecovery:
                     await self.claims.hold(part, HELD_WITHOUT_MESSAGE, reason)
         committed = await self.log.run(lambda log: log.committed())
         merges = LostMerges(self.ledger, self.log, self._found)
-        debounced = DebouncedTasks(self.ledger, self.proposer, self.claims, now_ms)
+        debounced = DebouncedTasks(self.ledger, self.proposer, self.claims, now_ms, lost.due_ms)
         unretried: RunMap[bool] = RunMap()
         passed = [
             each
@@ -144,7 +144,7 @@ class TaskRecovery:
         copies = self._among((begun for _, begun in passed), is_found=True)
         await self.claims.doubt(self._unparked(self._without_postponed(copies, lost)))
         await self._close_letters(ids for ids, is_unretried in unretried.items() if is_unretried)
-        await debounced.admit_last_runs(self._found.__contains__, lost.due_ms)
+        await debounced.admit_last_runs(self._found.__contains__)
         ended = await self._end(self._among((ids for ids, _ in passed), is_found=False))
         await debounced.admit_suspects()
         for admit in stand_ins:  # these change nothing for a task that has just got its permit

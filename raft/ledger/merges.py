@@ -101,7 +101,7 @@ def merge_overtaken(state: LedgerState, ids: Ids) -> None:
 def _holders(state: LedgerState, key: bytes) -> Iterator[tuple[Permit, SubmitOrder]]:
     """Yields the permits of the value with this key, from the last in turn, and when their tasks were submitted."""
     values = state.values
-    for permit in reversed([*values.holders(key)]):
+    for permit in reversed(values.holders(key)):
         yield permit, order_of(permit, values.submits.get(permit.id) or SubmitTimes(permit.last_ms, 0))
 
 

@@ -34,7 +34,7 @@ start time. It then waits, and ``Waiting.how`` is "released" or "held".
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Reversible, Sequence
 from itertools import filterfalse, groupby
 from operator import attrgetter
 
@@ -88,6 +88,8 @@ class _Value(msgspec.Struct, gc=False):
     permits: dict[TaskId, Permit] = {}
     """Its permits, by task, in the order in which they were given (but see ``put_before_newer``). If its tasks take
     turns (see IN_TURNS_SINCE), only the first one may be claimed."""
+    offset_max: int = 0
+    """None of these permits has a higher offset. It is not lowered when one is removed."""
     running: int = 0
     """How many of these tasks are claimed."""
     open: Permit | None = None
@@ -206,7 +208,7 @@ class ValueTable:
 
     # --- questions --------------------------------------------------------------------------------------------
 
-    def holders(self, key: bytes) -> Iterable[Permit]:
+    def holders(self, key: bytes) -> Reversible[Permit]:
         value = self._values.get(key)
         return () if value is None else value.permits.values()
 
@@ -336,9 +338,10 @@ class ValueTable:
             by_id[permit.id] = permit
             self._count_rule(permit, 1)
             if (value := values.get(permit.key)) is None:
-                value = values[permit.key] = _Value({permit.id: permit})
+                value = values[permit.key] = _Value({permit.id: permit}, permit.offset)
             else:
                 value.permits[permit.id] = permit
+                value.offset_max = max(value.offset_max, permit.offset)
             if permit.is_running:
                 value.running += 1
             if permit.is_open:
@@ -391,8 +394,9 @@ class ValueTable:
     def put_before_newer(self, permit: Permit) -> None:
         """A newer task of the value may have got its permit first. Restores the order of the submits: each permit
         with a higher offset in the same partition moves to the end, behind ``permit``."""
-        holders = self._values[permit.key].permits
-        for other in list(holders.values()):
+        value = self._values[permit.key]
+        holders = value.permits
+        for other in list(holders.values()) if permit.offset < value.offset_max else ():
             if other.partition == permit.partition and other.offset > permit.offset:
                 holders[other.id] = holders.pop(other.id)
                 self.permits[other.id] = self.permits.pop(other.id)  # a snapshot has them in this order

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -26,7 +27,7 @@ ACCOUNTS = (7, 8)
 
 
 class RecoveredWorld(ValueWorld):
-    """Nothing resolves a doubt but a person, who tells the truth."""
+    """Nothing resolves a doubt but a person, who tells the truth, and follows the advice in its reason."""
 
     def __init__(self, seed, monkeypatch):
         super().__init__(seed, {"h": DEBOUNCED}, nodes=0, wall_ahead_ms=1_700_000_000_000)
@@ -77,7 +78,9 @@ class RecoveredWorld(ValueWorld):
         doubtful = [each for each in self.value_of if self.ledger.describe(each).state == "suspect"]
         if doubtful:
             task_id = self.random.choice(doubtful)
-            verdict = Verdict.EXECUTED if self.effects[task_id] else Verdict.NOT_EXECUTED
+            newer = re.findall(r"task (\d+) has newer arguments", self.ledger.describe(task_id).held_reason)
+            is_done = any(self.effects[int(each)] for each in (task_id, *newer))
+            verdict = Verdict.EXECUTED if is_done else Verdict.NOT_EXECUTED
             self.propose((Rule(ids_of([task_id]), verdict, "ann"),))
         again, drop = sort_parked(self.ledger, [task for _, task in self.log.parked("suspect", 0, 100)])
         append_again(self.log, again, lambda _: None)

@@ -414,3 +414,31 @@ def test_a_lead_still_runs_if_the_task_that_it_replaced_has_a_later_submit_time(
     restored.recover()
     restored.driver.do(Rule(run_of(FIRST), Verdict.NOT_EXECUTED, "ann"))
     assert restored.driver.ledger.describe(FIRST).state == "waiting"
+
+
+def test_a_delayed_task_waits_for_a_person_if_a_newer_one_may_have_been_cancelled(restored):
+    later_ms = RESTORED_MS + HOUR_MS
+    passed(restored, task(FIRST, per=DEBOUNCED.text, due_ms=later_ms), later_ms)
+    passed(restored, task(SECOND, per=DEBOUNCED.text))
+    restored.recover()
+    ledger = restored.driver.ledger
+    assert ledger.describe(FIRST).held_reason.startswith(f"task {SECOND} has newer arguments")
+    assert (ledger.values.permits, len(ledger.values.last_runs)) == ({}, 0)
+
+
+def test_an_id_that_was_submitted_for_two_values_is_the_last_run_of_neither(restored):
+    for body in (b'{"v":1}', b'{"v":2}'):
+        passed(restored, task(FIRST, per=DEBOUNCED.text, bodies=(body,)))
+    restored.recover()
+    assert len(restored.driver.ledger.values.last_runs) == 0
+
+
+@pytest.mark.parametrize("wait", [{"due_ms": RESTORED_MS + HOUR_MS}, {"after": run_of(1)}])
+def test_a_task_in_doubt_that_may_have_to_wait_gets_no_permit(restored, wait):
+    driver = restored.driver
+    session = driver.join("n2")
+    driver.claim(session, run_of(FIRST))
+    driver.do(Leave(session))
+    restored.log.append([task(FIRST, per=DEBOUNCED.text, **wait)])
+    restored.recover()
+    assert (driver.ledger.describe(FIRST).state, driver.ledger.values.permits) == ("suspect", {})
