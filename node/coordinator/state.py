@@ -197,7 +197,7 @@ class CoordinatorState:
         of tasks that are not running get the new rule."""
         self.admissions = Admissions(settings.values, ledger, self.lines, self.line_cache)
         """Asks the ledger for permits."""
-        self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves, self.expiry_notes)
+        self.forwarding = Forwarder(settings.served, self.numbers, self.fleet.serves)
         """Moves the tasks of queues that this node does not serve to nodes that do."""
         self.offering = Offering(ledger, self.lanes, self.slot_finder)
         """Offers other nodes the ready tasks for which this node's workers have no room."""

@@ -304,8 +304,8 @@ def hold(state: LedgerState, command: Hold) -> Answered:
             put(spans, count, Outcome.DEAD if isinstance(value, Dead) else Outcome.CANCELLED)
         elif turn is not None and not state.steering.has_turn(part, turn, state.now_ms):
             # A reschedule that has lost its turn changes nothing here, although it may have written its time to the
-            # task log. If another one has succeeded with a later time, that time holds: the node that finds the
-            # task due in the log writes the ledger's time there again.
+            # task log. If another one has succeeded with a later time, claims are refused until then. If the task
+            # has ``per``, the node that finds it due in the log also writes the ledger's time there again.
             put(spans, count, Outcome.STALE if turn else Outcome.HELD)
         else:
             due_ms = max(value.due_ms, until_ms) if command.hold_ms else min(value.due_ms, until_ms)

@@ -5,13 +5,14 @@ task with a due time was postponed, the wait counts from the new time. The task'
 and the places that have it lose it:
 
 - Its *row* in the *store*, a table of waiting tasks beside the log, is overwritten when the task waits for
-  something else, such as a paused queue. It is deleted when the task moves to another node, or fails for good.
+  something else, such as a paused queue. It is deleted when the task fails for good.
 - The *ledger*, the cluster's replicated record of tasks, forgets the end of a retry's delay when it grants the next
   *claim*, the right to run the task.
 
 So before that happens, the node sends the ledger a *note* with the time. A *reschedule* (a person's change of the
 due time) tells the ledger itself, so its task needs a note only if it was cut short, or the ledger was restored
-from a backup since. A *piece* is some tasks in memory that are in the same state.
+from a backup since. A task that is forwarded to another node's partition gets no note. A *piece* is some tasks in
+memory that are in the same state.
 """
 
 from __future__ import annotations

@@ -19,7 +19,6 @@ from oncekeeper.log.delay_port import enqueued
 from oncekeeper.message.envelope import TaskBatch
 from oncekeeper.node.coordinator.base import messages as m
 from oncekeeper.node.coordinator.base.slices import SliceState, TaskSlice
-from oncekeeper.node.coordinator.waiting.expiry_notes import ExpiryNotes
 
 LOOK_MS = 1_000
 """How long a piece waits in memory if ``forward`` has found no node for it. Its queue counts as paused from then
@@ -29,16 +28,11 @@ version is too old to store tasks of paused queues, the piece stays in memory, a
 
 class Forwarder:
     def __init__(
-        self,
-        served: frozenset[str],
-        numbers: Iterator[int],
-        has_remote: Callable[[str], bool],
-        expiry_notes: ExpiryNotes,
+        self, served: frozenset[str], numbers: Iterator[int], has_remote: Callable[[str], bool]
     ) -> None:
         """``served``: the queues that this node serves; empty: all. It also serves the queues for which
         ``has_remote`` returns True."""
         self._has_remote = has_remote  # whether a remote worker that this node reaches serves a queue
-        self._expiry_notes = expiry_notes  # knows whether only its row says that a task was postponed
         self._served = served  # the queues that this node's own workers serve; empty: all
         self._numbers = numbers  # gives each write a ticket, a number that its answer repeats
         self._rotation = itertools.count()
@@ -107,7 +101,7 @@ class Forwarder:
         if self._waiting and not self._moving:
             ticket = next(self._numbers)
             self._moving[ticket] = [piece for _, piece in self._waiting]
-            tasks = tuple((partition, self._message(piece)) for partition, piece in self._waiting)
+            tasks = tuple((partition, _message(piece)) for partition, piece in self._waiting)
             self._waiting = []
             yield m.Forward(ticket, tasks)
 
@@ -122,8 +116,8 @@ class Forwarder:
             piece for some in self._moving.values() for piece in some
         ]
 
-    def _message(self, piece: TaskSlice) -> TaskBatch:
-        batch = piece.own_batch
-        # A delayed task that gets here was due. Mark its copy so, or the next node would let it wait a second time.
-        # If only its row says that it was postponed, the copy gets that time, so that it does not expire early.
-        return enqueued(batch, self._expiry_notes.only_in_row_ms(piece)) if batch.due_ms else batch
+
+def _message(piece: TaskSlice) -> TaskBatch:
+    batch = piece.own_batch
+    # A delayed task that gets here was due. Mark its copy so, or the next node would let it wait a second time.
+    return enqueued(batch) if batch.due_ms else batch

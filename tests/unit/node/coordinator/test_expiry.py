@@ -124,19 +124,6 @@ def test_a_time_that_only_the_store_has_outlasts_a_wait_for_another_task() -> No
     assert world.ledger.describe(task).state == "executed"
 
 
-def test_a_time_that_only_the_store_has_goes_along_to_the_node_that_serves_the_queue() -> None:
-    world = new_world()
-    task = stored(world)
-    move_row(world, task, FAR_MS)
-    (row,) = world.log.delays.find(task)
-    world.served[f"n{row.partition % 2 + 1}"] = frozenset({"other"})
-    world.start("n1")
-    world.start("n2")
-    wait(world, FAR_MS)
-    work(world)
-    assert (world.ledger.describe(task).state, sum(world.log.ends().values())) == ("executed", 2)
-
-
 def test_a_row_keeps_its_time_until_the_ledger_has_it() -> None:
     world = new_world()
     task = stored(world)
