@@ -1,7 +1,7 @@
 """What was handed to workers to run, and not reported on yet (no I/O).
 
 A worker gets tasks in a message, a *Work*, and answers with one or more *reports*. A *piece* is a part of one batch
-of tasks, or single tasks that the node has combined. Its *seat* names the remote worker that gets them, and is None
+of tasks, or single tasks that the node has joined. Its *seat* names the remote worker that gets them, and is None
 for this node's own workers. A *claim* is the grant of the *ledger* (the cluster's replicated record of tasks) to
 run them, and a *fence* is its number. To *follow* tasks is to wait for their report, in order to tell the ledger
 how they ended.

@@ -119,7 +119,7 @@ the former members (raft/messages.py, MEMBERS). The later versions add:
 8  A lost node may report that a task went on, after its doubt was resolved as "not executed". The task may then
    become executed, and the ledger may warn of a second effect (raft/ledger/late_reports.py).
    A task that runs in place of newer ones does not expire (``expires``) before they would. A debounced task that a
-   newer one has overtaken, as during a delay, is merged into that one (``SUBMITS_SINCE``).
+   newer one has overtaken, as during a delay or before a recovery, is merged into that one (``SUBMITS_SINCE``).
    Permits that wait for their first claim are counted for each queue. Nodes bound each count, so a paused queue
    does not use up the room of another (``ValueTable.unclaimed``).
    A recovery from a backup can tell the ledger which tasks may run in place of a merged one. Tasks that wait for
