@@ -41,6 +41,9 @@ WAS_MISSING = "it had started, but the task log lacked it when the cluster was r
 """``Suspect.held_reason`` of a task in doubt that is held as HELD_WITHOUT_MESSAGE because the task log lacks it.
 The recovery has other texts for the other cases, and for a task that a running handler had submitted, but that was
 not stored yet."""
+WAS_OVERTAKEN = "a newer task of its value has ended since the backup, and it is unknown whether that one ran"
+"""``Suspect.held_reason`` of a debounced task that a recovery holds. It must not run if the newer task has taken
+effect, because its arguments are older. But it must if the newer one was cancelled."""
 
 
 def is_parked(held_by: str) -> bool:

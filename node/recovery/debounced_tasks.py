@@ -16,9 +16,9 @@ from typing import NamedTuple
 from attrs import define, field
 from msgspec.structs import replace
 
-from oncekeeper.dedup.ids import TaskId, id_text, ids_of
+from oncekeeper.dedup.ids import TaskId, ids_of
 from oncekeeper.dedup.submits import SubmitOrder, SubmitTimes
-from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE
+from oncekeeper.dedup.suspects import HELD_WITHOUT_MESSAGE, WAS_OVERTAKEN
 from oncekeeper.dedup.value_rules import ValueRule, parse_rule
 from oncekeeper.log.port import Fetched
 from oncekeeper.message.envelope import ENQUEUED
@@ -102,7 +102,7 @@ class DebouncedTasks:
             if any(task.due_ms or task.has_after for task in older):
                 unheld = (task.id for task in older if not self._ledger.describe(task.id).held_by)
                 for ids in in_batches([ids_of(unheld)]):
-                    await self._claims.hold(ids, HELD_WITHOUT_MESSAGE, _reason_text(last.id))
+                    await self._claims.hold(ids, HELD_WITHOUT_MESSAGE, WAS_OVERTAKEN)
             else:
                 ended.append(_passing(last, bool(waiting)))
         # As new tasks, they would replace older ones. The ledger gives a task in doubt its permit and nothing more.
@@ -144,13 +144,6 @@ class DebouncedTasks:
         """Asks for the permits of those of the tasks that are in doubt."""
         for admit in _admissions(task for task in tasks if self._ledger.describe(task.id).state == "suspect"):
             await self._proposer.propose((admit,))
-
-
-def _reason_text(newer: TaskId) -> str:
-    return (
-        f"task {id_text(newer)} has newer arguments, and has ended before the recovery: let this one run only if "
-        "neither has taken effect"
-    )
 
 
 def _passing(task: _Task, has_others: bool) -> _Task:

@@ -132,7 +132,7 @@ CAUSES: Final = {
     ),
     "doubt_first": Advice(
         "Tasks in doubt hold back the later tasks of their values",
-        "Find out whether it took effect, and say so with "
+        "Find out what `oncekeeper why ID` asks, and answer with "
         "`oncekeeper in-doubt resolve ID --executed --reason TEXT`, or `--not-executed`.",
     ),
     "long_first": Advice(

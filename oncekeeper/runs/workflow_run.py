@@ -85,6 +85,11 @@ class StreamItem(_Item[T]):
     is_first: bool = False
     is_cut: bool = False
 
+    def __repr__(self) -> str:
+        if self.is_cut:
+            return f"StreamItem(cursor={self.cursor!r}, step={self.step!r}, is_cut=True)"
+        return super().__repr__()
+
 
 def check_name(name: object) -> str:
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import ids_of
+from oncekeeper.dedup.suspects import WAS_OVERTAKEN
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.node.cluster.restored import RestoreNote
 from oncekeeper.node.leader.task_requeuer import append_again, sort_parked
@@ -27,7 +27,7 @@ ACCOUNTS = (7, 8)
 
 
 class RecoveredWorld(ValueWorld):
-    """Nothing resolves a doubt but a person, who tells the truth, and follows the advice in its reason."""
+    """Nothing resolves a doubt but a person, who tells the truth, and follows the advice of `oncekeeper why`."""
 
     def __init__(self, seed, monkeypatch):
         super().__init__(seed, {"h": DEBOUNCED}, nodes=0, wall_ahead_ms=1_700_000_000_000)
@@ -78,8 +78,11 @@ class RecoveredWorld(ValueWorld):
         doubtful = [each for each in self.value_of if self.ledger.describe(each).state == "suspect"]
         if doubtful:
             task_id = self.random.choice(doubtful)
-            newer = re.findall(r"task (\d+) has newer arguments", self.ledger.describe(task_id).held_reason)
-            is_done = any(self.effects[int(each)] for each in (task_id, *newer))
+            asked = [task_id]
+            if self.ledger.describe(task_id).held_reason == WAS_OVERTAKEN:
+                value = self.value_of[task_id]
+                asked += [each for each in self.value_of if each > task_id and self.value_of[each] == value]
+            is_done = any(self.effects[each] for each in asked)
             verdict = Verdict.EXECUTED if is_done else Verdict.NOT_EXECUTED
             self.propose((Rule(ids_of([task_id]), verdict, "ann"),))
         again, drop = sort_parked(self.ledger, [task for _, task in self.log.parked("suspect", 0, 100)])

@@ -72,7 +72,7 @@ class _Groups:
         suspect = self.left.pop(task_id)
         if self._handler not in ("", handler):
             return
-        cause = cause_of_doubt(suspect.why, recorded)
+        cause = cause_of_doubt(suspect.why, suspect.held_reason, recorded)
         if (group := self.by_cause.get(cause.id)) is None:
             group = self.by_cause[cause.id] = DoubtGroup(cause)
         group.tasks[task_id] = suspect

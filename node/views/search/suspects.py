@@ -88,7 +88,9 @@ async def find_suspects(inquiry: Inquiry, wanted: WantedTasks) -> tuple[list[Sus
     for row in rows:
         own = [each for each in attempts.get(parse_id(row.id), ()) if each.fence == row.fence]
         row.doubt = doubt_of(standings[row.id], own)
-        row.cause = cause_of_doubt(row.why, next((each.cause for each in own if each.cause), None)).id
+        row.cause = cause_of_doubt(
+            row.why, row.reason or "", next((each.cause for each in own if each.cause), None)
+        ).id
     rows = [row for row in rows if wanted.cause in ("", row.cause)]
     rows = [row for row in rows if wanted.fits_error(row.doubt, row.reason or "")]
     return rows[: wanted.limit], rows[wanted.limit - 1].id if len(rows) > wanted.limit else following

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from oncekeeper.dedup.ids import TaskId, id_text
+from oncekeeper.dedup.suspects import WAS_OVERTAKEN
 from oncekeeper.node.api import NodeApi
 from oncekeeper.node.fan_out import MissingAnswer, ask_all
 from oncekeeper.node.history.model import Attempt
@@ -25,6 +26,7 @@ _LOST = {
     "left": "{} stopped while it had the task, or the cluster was restored",
 }
 _LOST_CAUSES = {why: cause_of_text(text.format("a node or remote worker")) for why, text in _LOST.items()}
+_OVERTAKEN = cause_of_text(WAS_OVERTAKEN)
 _UNRECORDED = cause_of_text("the error is not known, because its history is lost or out of reach")
 
 
@@ -72,12 +74,19 @@ def doubt_of(standing: TaskState, attempts: Iterable[Attempt]) -> str:
     """Returns why it is unknown whether a task took effect; an empty text if the task is not in doubt."""
     if standing.state != "suspect":
         return ""
+    if standing.held_reason == WAS_OVERTAKEN:
+        return WAS_OVERTAKEN
     if standing.why in _LOST:
         return _LOST[standing.why].format(named(standing.node))
     errors = (attempt.error for attempt in attempts if attempt.fence == standing.fence and attempt.error)
     return next(errors, f"its attempt on {named(standing.node)} had no clear end, and its error is not known")
 
 
-def cause_of_doubt(why: str, recorded: Cause | None) -> Cause:
-    """Returns the cause of a task in doubt. ``why``: as the ledger has it. ``recorded``: that of its attempt."""
+def cause_of_doubt(why: str, held_reason: str, recorded: Cause | None) -> Cause:
+    """Returns the cause of a task in doubt. ``why`` and ``held_reason``: as the ledger has them. ``recorded``: that
+    of its attempt."""
+    if (
+        held_reason == WAS_OVERTAKEN
+    ):  # these ask another question, so nobody must resolve them along with others
+        return _OVERTAKEN
     return _LOST_CAUSES.get(why) or recorded or _UNRECORDED

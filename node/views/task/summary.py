@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 
 from oncekeeper.dedup.ids import id_text
-from oncekeeper.dedup.suspects import WAS_MISSING
+from oncekeeper.dedup.suspects import WAS_MISSING, WAS_OVERTAKEN
 from oncekeeper.node.history.model import Attempt, Ending, EventKind, RecordedEvent
 from oncekeeper.node.telemetry.activity import NodeStep
 from oncekeeper.node.views.task.state import ShownState
@@ -117,6 +117,8 @@ def _executed(facts: Facts) -> Iterator[str]:
         yield ""
         if event is None:
             yield "No node has a record of the run, so its result is not known."
+            if any(facts.recovery):
+                yield "If it ended between a backup and its restore, it may also have been cancelled or merged."
             return
         who = _decider(facts, event)
         reason = f": {first_line(event.reason)}" if event.reason and event.by.startswith("human:") else ""
@@ -153,6 +155,13 @@ def _running(facts: Facts) -> Iterator[str]:
 def _in_doubt(facts: Facts) -> Iterator[str]:
     now = facts.standing
     yield ": it may or may not have taken effect"
+    if now.held_reason == WAS_OVERTAKEN:
+        yield f"The cluster was restored: {WAS_OVERTAKEN}. Older arguments must not take effect last."
+        yield (
+            f"If this task or a newer one took effect, run: oncekeeper in-doubt resolve {id_text(facts.id)} "
+            "--executed --reason TEXT. Only if none did, use --not-executed"
+        )
+        return
     lost = _last(facts, Ending.DOUBT)
     first, last = facts.recovery
     if any(each.kind is EventKind.SUSPECTED and first < each.index <= last for each in facts.events[-3:]):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from oncekeeper.dedup.ids import NO_IDS, Ids, TaskId, ids_of, keyed_id
 from oncekeeper.dedup.submits import SubmitTimes
+from oncekeeper.dedup.suspects import WAS_OVERTAKEN
 from oncekeeper.dedup.value_rules import ValueRule
 from oncekeeper.log.children import child_of, children_of
 from oncekeeper.log.delay_port import RUN, Deferral, when_executed
@@ -422,7 +423,7 @@ def test_a_delayed_task_waits_for_a_person_if_a_newer_one_may_have_been_cancelle
     passed(restored, task(SECOND, per=DEBOUNCED.text))
     restored.recover()
     ledger = restored.driver.ledger
-    assert ledger.describe(FIRST).held_reason.startswith(f"task {SECOND} has newer arguments")
+    assert ledger.describe(FIRST).held_reason == WAS_OVERTAKEN
     assert (ledger.values.permits, len(ledger.values.last_runs)) == ({}, 0)
 
 

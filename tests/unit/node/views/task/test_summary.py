@@ -8,8 +8,10 @@ import msgspec
 import pytest
 
 from oncekeeper.context import TaskProgress
+from oncekeeper.dedup.suspects import WAS_OVERTAKEN
 from oncekeeper.node.history.model import Attempt, Ending, EventKind
 from oncekeeper.node.telemetry.activity import TaskActivity
+from oncekeeper.node.views.task.attempts import cause_of_doubt, doubt_of
 from oncekeeper.node.views.task.state import Reason
 from oncekeeper.node.views.task.summary import summary
 from oncekeeper.node.views.task.task_facts import Awaited, Facts
@@ -112,6 +114,20 @@ def test_an_executed_task_tells_of_an_earlier_doubt(earlier: tuple[Attempt, ...]
     )
     attempts = (*earlier, attempt(3, "n2", 350, Ending.DONE))
     assert summary(facts("executed", TaskState("executed"), attempts=attempts, events=events))[1:] == [told]
+
+
+@pytest.mark.parametrize("on_doubt", ["hold", "check"])
+def test_a_task_that_a_newer_one_may_have_overtaken_asks_about_both_and_has_its_own_cause(
+    on_doubt: str,
+) -> None:
+    standing = TaskState("suspect", why="left", node="n1", held_by="restore", held_reason=WAS_OVERTAKEN)
+    _, cause, advice = summary(facts("suspect", standing, on_doubt=on_doubt))
+    assert (WAS_OVERTAKEN in cause, advice.startswith("If this task or a newer one took effect")) == (
+        True,
+        True,
+    )
+    assert doubt_of(standing, ()) == cause_of_doubt("left", WAS_OVERTAKEN, None).title == WAS_OVERTAKEN
+    assert cause_of_doubt("left", WAS_OVERTAKEN, None).id != cause_of_doubt("left", "", None).id
 
 
 @pytest.mark.parametrize("name", CASES)
