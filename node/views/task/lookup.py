@@ -160,6 +160,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_lin
     run_doubt = node.ledger.run_doubt
     is_anywhere = found.entries or found.rows or found.parked or any(each.now for each in live)
     was_in_doubt = any(event.kind is EventKind.SUSPECTED for event in facts.events)
+    has_no_run = facts.standing.state == "executed" and not facts.attempts  # a recovery may have ended it
     return replace(
         facts,
         is_missing=scan and not is_anywhere and await _would_be_found(node, facts.standing.state),
@@ -180,7 +181,7 @@ async def _own_facts(node: NodeApi, task_id: TaskId, scan: bool, *, searches_lin
         runs_apart=node.ledger.pasts(ids_of([task_id]))[0][1].runs_apart,
         queue_unserved=bool(queue) and queue in unserved_queues(node, {queue}),
         lacks_worker=node.lacks_worker(queue, handler) if handler else "",
-        recovery=await node.with_log(_recovery) if was_in_doubt else (0, 0),
+        recovery=await node.with_log(_recovery) if was_in_doubt or has_no_run else (0, 0),
         now_ms=wall_ms(),
         claimed_ms=claimed_ms,
         progress=progress,

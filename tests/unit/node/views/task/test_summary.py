@@ -130,6 +130,12 @@ def test_a_task_that_a_newer_one_may_have_overtaken_asks_about_both_and_has_its_
     assert cause_of_doubt("left", WAS_OVERTAKEN, None).id != cause_of_doubt("left", "", None).id
 
 
+@pytest.mark.parametrize(("recovery", "count"), [((0, 0), 0), ((5, 9), 1)])
+def test_only_after_a_recovery_an_unrecorded_run_may_have_been_a_cancel(recovery, count) -> None:
+    lines = summary(facts("executed", TaskState("executed"), recovery=recovery))
+    assert sum("cancelled or merged" in line for line in lines) == count
+
+
 @pytest.mark.parametrize("name", CASES)
 def test_the_short_answer_has_no_words_of_the_protocol(name: str) -> None:
     lines = summary(CASES[name][0])
