@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import celery
 from kombu import Message
 from kombu.exceptions import ContentDisallowed, OperationalError
 from kombu.matcher import match
@@ -136,7 +137,9 @@ class ControlCall:
             self._broadcast(exchange, routing_key)  # first, so that nothing is stored if a node refuses it
         terminates = bool(self._arguments.get("terminate"))
         revokes.revoke_by_headers(self._client, names, terminates, self._arguments.get("signal"))
-        self._hosted[hostname_of(ANY_NODE)] = Consumer(), {"ok": f"headers {headers} flagged as revoked"}
+        # Before 5.5, Celery revokes each item of the reply as a task's id, and so each character of a text.
+        said: object = f"headers {headers} flagged as revoked" if celery.VERSION >= (5, 5) else []
+        self._hosted[hostname_of(ANY_NODE)] = Consumer(), {"ok": said}
 
     def _answer_for_hosted(self) -> bool:
         """Returns whether nobody else would answer."""

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+import celery
 import msgspec
 import pytest
 from celery import Celery
@@ -167,10 +168,12 @@ def test_a_revoke_by_stamped_headers_is_stored_without_a_node(app: Celery):
     with pytest.raises(ValueError, match="must be a dict"):
         app.control.revoke_by_stamped_headers(["batch"])
     replies = app.control.revoke_by_stamped_headers({"batch": 7}, reply=True, timeout=0.01)
-    assert replies == [{"celery@oncekeeper": {"ok": "headers {'batch': 7} flagged as revoked"}}]
+    said = "headers {'batch': 7} flagged as revoked" if celery.VERSION >= (5, 5) else []
+    assert replies == [{"celery@oncekeeper": {"ok": said}}]
     tasks = ({"stamped_headers": ["batch"], "stamps": {"batch": each}} for each in (7, 8))
     client = client_of(app.conf.broker_url)
     assert [revokes.exists_by_headers(client, "revoke", each, sent) for each in tasks] == [True, False]
+    assert not revokes.exists(client, "revoke", "7", sent)
 
 
 @pytest.mark.parametrize(
