@@ -67,8 +67,8 @@ class DisklessShop(ContainerProcesses):
             command, expect, cwd=self.app_dir, env={**os.environ, "ONCEKEEPER_CLUSTER": self.url, **env}
         )
         assert PASSWORD not in ran.stdout + ran.stderr
-        if words[0] == "run" and not ran.stdout:  # a container's error is the last line of its log
-            return {"error": json.loads(ran.stderr.splitlines()[-1])["message"]}
+        if words[0] == "run" and not ran.stdout:  # a container's errors are in its log
+            return {"error": "\n".join(json.loads(line)["message"] for line in ran.stderr.splitlines())}
         return json.loads(ran.stdout) if ran.stdout else {"error": ran.stderr}
 
     def ask(self, *words: str, expect: int = 0) -> Any:
